@@ -687,6 +687,9 @@ pub const SLOWLOG_ARGUMENT_BYTES: usize = 128;
 pub const LATENCY_SAMPLES: usize = 160;
 /// Clients that wait in WAIT at once; a further one is answered at once.
 pub const WAITING_CLIENTS: usize = CLIENTS;
+
+/// A waiter for a lock that asks again within this time keeps its place.
+pub(crate) const LOCK_PLACE_LIFETIME: Duration = Duration::from_secs(10);
 /// The bytes that one client may send while held by WAIT, SAVE, DEBUG SLEEP or CLIENT PAUSE. A
 /// client that sends more is disconnected.
 pub const HELD_CLIENT_BYTES: usize = 16 * 1024 * 1024;

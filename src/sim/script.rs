@@ -58,6 +58,8 @@ settings! {
     request_timeout_ms = 2000,
     /// Watchers, with one watch each.
     watchers = 0,
+    /// How many of the watchers use `KREAD` on every other connection.
+    change_readers = 0,
     /// Clients that send the commands that other workloads do not cover. From the third on, they
     /// coordinate through locks, transactions, messages and users.
     visitors = 0,

@@ -1,7 +1,7 @@
 //! Simulated clients that watch a prefix and resume on another server after the last revision seen.
 //!
 //! [`crate::sim::checkers`] verifies every notification (*watch-lossless*). Watchers use the real
-//! codecs and never inspect server state. The second watcher uses `KREAD` on every other connection.
+//! codecs and never inspect server state.
 
 use std::time::Duration;
 
@@ -31,6 +31,7 @@ const PREFIXES: [&[u8]; 4] = [b"", b"k", b"k", b"x"];
 pub(crate) fn configure(seed: u64, settings: &mut Settings) {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ SALT);
     settings.watchers = [0, 0, 0, 1, 2][random.random_range(0..5)];
+    settings.change_readers = settings.watchers / 2;
 }
 
 /// One watcher.
@@ -140,6 +141,7 @@ impl World {
         }
         let stream = self.network.connect(here, there);
         self.deliver(server, PendingInput::Accepted(stream, Port::Client));
+        let may_read = (number as u64) < self.script.settings.change_readers;
         let watcher = &mut self.watchers[number];
         watcher.server = server;
         watcher.stream = Some(stream);
@@ -149,7 +151,8 @@ impl World {
             Protocol::Resp3 => Stage::Introduced,
         };
         watcher.watches += 1;
-        watcher.reads = number == 1 && watcher.watches % 2 == 0 && watcher.revision_seen.is_some();
+        watcher.reads =
+            may_read && watcher.watches.is_multiple_of(2) && watcher.revision_seen.is_some();
         let (bytes, watch) = (watcher.request(), watcher.watches);
         self.network.send(self.now, stream, 0, bytes);
         if self.watchers[number].revision_seen.is_some() {

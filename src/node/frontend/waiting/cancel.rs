@@ -44,7 +44,10 @@ impl Waits {
         // A proxy continues the wait on another node, so it must not end early.
         let is_proxied = backend.clients.is_proxied(id);
         match (event, cause) {
-            (Event::Data, Cause::Disconnected) => blocking.remove(timers, id),
+            (Event::Data, Cause::Disconnected) => {
+                blocking.keep_place(timers, id);
+                blocking.remove(timers, id)
+            }
             // A wait without a timeout has no reply for this case, so its connection is closed.
             (Event::Data, Cause::HalfClosed) if blocking.is_endless(id) => {
                 let reply = if is_proxied { Reply::Error(CANCELLED.into()) } else { SILENCE };

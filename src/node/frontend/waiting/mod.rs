@@ -58,6 +58,8 @@ pub enum Timer {
     ScriptKill(u64),
     /// The query with this number is answered without the peers that are still silent.
     Census(u64),
+    /// The oldest places of absent lock waiters are forgotten.
+    Places,
 }
 
 pub type Timers = TimerTable<Timer>;
@@ -177,6 +179,7 @@ impl Waits {
                 }
                 _ => self.progress.end(timers, backend, id, None, effects),
             },
+            Timer::Places => self.blocking.places.age(timers, now),
             Timer::Pause => self.pause.end(timers, backend),
             Timer::LeaderBusy => data.busy.is_held_by_leader = false,
             Timer::ScriptKill(number) => self.kills.time_out(timers, backend, number, effects),

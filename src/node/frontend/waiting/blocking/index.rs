@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::deferrals::{Deferral, Deferrals};
 use super::order::{QueueId, WaiterOrder};
+use super::places::Places;
 use super::queue::{Class, Queue};
 use super::waiter::{Key, Waiter};
 use crate::kv::commands::collections::blocking::Wakes;
@@ -52,6 +53,7 @@ pub struct Waiters {
     pub(super) position: Position,
     pub(super) last_ticket: u64,
     pub(super) order: WaiterOrder,
+    pub places: Places,
     /// The waiters that have joined their queues in this turn without an attempt.
     pub(super) joined: Vec<ClientId>,
     pub(super) deferrals: Deferrals,

@@ -24,6 +24,7 @@ mod deferrals;
 mod handoff;
 mod index;
 mod order;
+mod places;
 mod queue;
 mod waiter;
 
@@ -104,6 +105,8 @@ impl Waiters {
             0 => Instant::NEVER,
             ms => now.after(Duration::from_millis(ms.min(1 << 40)).saturating_sub(waited)),
         };
+        let place = wanted.holder.and_then(|holder| self.places.take(holder));
+        let arrival = self.order.arrive(backend.replica.raft().guess_cluster_time(now), waited);
         let waiter = Waiter {
             origin,
             mark,
@@ -112,7 +115,7 @@ impl Waiters {
             wanted,
             keys,
             ticket: self.last_ticket,
-            arrival: self.order.arrive(backend.replica.raft().guess_cluster_time(now), waited),
+            arrival: place.map_or(arrival, |place| place.min(arrival)),
             until,
             timeout_reply: Reply::NilArray,
             is_attempting: !only_joins,
@@ -142,6 +145,15 @@ impl Waiters {
             });
         }
         exists
+    }
+
+    /// Lets a waiter that is leaving without its lock return to its place.
+    pub(super) fn keep_place(&mut self, timers: &mut Timers, id: ClientId) {
+        if let Some(waiter) = self.by_client.get(&id)
+            && let Some(holder) = waiter.wanted.holder
+        {
+            self.places.keep(timers, holder, waiter.arrival);
+        }
     }
 
     /// Closes a waiter's connection, unless an attempt or an earlier reply is outstanding. Returns
@@ -257,7 +269,9 @@ impl Waiters {
                 }
             }
             Waiter { has_missed: true, timeout_reply, .. } => {
-                self.answer(timers, &mut backend.clients, id, timeout_reply.clone(), effects)
+                let reply = timeout_reply.clone();
+                self.keep_place(timers, id);
+                self.answer(timers, &mut backend.clients, id, reply, effects)
             }
             _ => self.attempt(timers, data, backend, now, (id, true), effects),
         }
