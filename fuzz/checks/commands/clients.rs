@@ -20,7 +20,7 @@ pub type Observer<'o> = &'o mut dyn FnMut(&[Vec<u8>], &[u8]);
 
 /// The commands that may wait indefinitely, for data or for other nodes.
 const WAITING: &str = "ACQUIRE BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN XREAD \
-                       XREADGROUP WAIT WAITAOF";
+                       XREADGROUP KREAD WAIT WAITAOF";
 
 /// Any other command is answered within this time. It is below the request timeout, whose error
 /// would hide a lost command.

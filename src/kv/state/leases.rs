@@ -473,6 +473,15 @@ impl Store {
         revision
     }
 
+    /// Does to a stored key's lease exactly what [`edit`](Store::edit) does. The digest covers each
+    /// attachment, and one node may copy a value that another changes in place.
+    pub(super) fn note_edit_in_place(&mut self, stored: &[u8]) {
+        match self.leases.of_key(stored).filter(|_| self.command_set().keeps_leases()) {
+            Some(id) => self.leases.attach(stored, id),
+            None => self.leases.detach(stored),
+        }
+    }
+
     /// Attaches a key if it is live. The caller must check [`may_attach`](Store::may_attach) first.
     pub(in crate::kv) fn attach(&mut self, key: &[u8], id: LeaseId) {
         if self.contains(key) {

@@ -691,9 +691,7 @@ impl Store {
         }
         self.revision = self.revision.next();
         self.records.append(handle, tail, self.revision);
-        if !self.command_set.keeps_leases() {
-            self.leases.detach(key);
-        }
+        self.note_edit_in_place(key);
         self.content_bytes += tail.len();
         self.log_change(ChangeKind::Appended, key, tail, None);
         length
@@ -716,9 +714,7 @@ impl Store {
             let is_whole = is_copied || !self.command_set.has_unbounded_transactions();
             self.work.touch(if is_whole { length } else { length - length_before + patch.len() });
             self.revision = next;
-            if !self.command_set.keeps_leases() {
-                self.leases.detach(key);
-            }
+            self.note_edit_in_place(key);
             self.content_bytes += length - length_before;
             let RecordRef { value, deadline, .. } = self.records.at(handle);
             let detail = Detail { database: self.scope().database, ..Detail::default() };
