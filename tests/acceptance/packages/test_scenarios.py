@@ -1,0 +1,439 @@
+"""One set of scenarios for the Python and Node packages, and for the Rust client's lock.
+
+An actor is a process that uses one library. It reads one JSON request per line, and prints one JSON
+event per line, starting with `ready`. Times are in seconds.
+
+| `op` and its fields                    | `event` and its fields                              |
+|----------------------------------------|-----------------------------------------------------|
+| lock: key, ttl, timeout                | acquired: token, and possibly lost; or timeout      |
+| unlock                                 | released                                            |
+| contend: key, tasks, rounds            | contended: overlaps, tokens                         |
+| campaign: key, value, ttl              | elected: token, and possibly lost                   |
+| resign                                 | resigned                                            |
+| observe: key                           | leader: value, at first and after each change       |
+| register: prefix, instance, value, ttl | registered                                          |
+| deregister                             | deregistered                                        |
+| instances: prefix                      | instances: items, at first and after each change    |
+| config: prefix                         | config: items, at first and after each change       |
+
+A scenario that needs a cluster or must wait for a TTL runs all libraries at once, on separate keys.
+"""
+
+import functools
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from client_proxy import Links, Proxy
+from faults import spawn
+from harness import BIN, HOST, KIB, MIB, NODE_ENV, ROOT, encode, paused, wait_for
+
+pytestmark = pytest.mark.slow
+HERE = Path(__file__).parent
+PACKAGES = ["python", "python-asyncio", "ioredis", "node-redis"]
+LOCKS = [*PACKAGES, "rust"]
+# A lease with the long TTL outlasts every wait. One with the short TTL may be lost at any time.
+LONG_TTL, SHORT_TTL = 600, 8
+# redis-py's socket timeout, which is the shortest among the libraries.
+DEFAULT_TIMEOUT_S = 5
+RKV_CLI_EVENTS = {0: "released", 123: "lost", 124: "timeout"}
+
+
+@functools.cache
+def has_node_package(name):
+    probe = ["node", "-e", f"require.resolve('{name}')"]
+    return shutil.which("node") and subprocess.call(probe, env=NODE_ENV) == 0
+
+
+class Actor:
+    def __init__(self, cleanup, library, port):
+        self.cleanup, self.library, self.port, self.events = cleanup, library, port, []
+        self.start()
+
+    def start(self):
+        if self.library.startswith("python"):
+            program = [sys.executable, HERE / "actor.py"]
+            env = os.environ | {"PYTHONPATH": str(ROOT / "packages/python")}
+        else:
+            package = self.library.removeprefix("node-")
+            if not has_node_package(package):
+                pytest.skip(f"needs the Node package {package}")
+            program, env = ["node", HERE / "actor.js"], NODE_ENV
+        self.run([*program, self.library, str(self.port)], env)
+
+    def run(self, command, env=None):
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+        self.process = subprocess.Popen(command, env=env, **pipes)
+        self.cleanup.callback(self.process.stdin.close)
+        self.cleanup.callback(self.process.wait)
+        self.cleanup.callback(self.process.kill)
+        spawn(self.read, self.process)
+
+    def read(self, process):
+        with process.stdout, open(process.stdout.fileno(), closefd=False) as lines:
+            self.events.extend(map(json.loads, lines))
+        self.events.append(self.exit_event(process.wait()))
+
+    def exit_event(self, code):
+        return {"event": "error", "message": f"exit code {code}"}
+
+    def send(self, op, **fields):
+        self.process.stdin.write(json.dumps({"op": op, **fields}).encode() + b"\n")
+
+    def has(self, name):
+        return any(event["event"] == name for event in self.events[:])
+
+    def expect(self, *names, **fields):
+        """Return the first matching event, and discard it and the earlier ones of its kind."""
+
+        def find():
+            for event in self.events[:]:
+                assert event["event"] != "error", f"{self.library}: {event['message']}"
+                if event["event"] in names:
+                    self.events.remove(event)
+                    if all(event[field] == value for field, value in fields.items()):
+                        return event
+            return None
+
+        return wait_for(f"{names} {str(fields)[:200]} from {self.library}", find)
+
+    def lock(self, key, ttl=LONG_TTL, timeout=None):
+        self.send("lock", key=key, ttl=ttl, timeout=timeout)
+
+    def token(self):
+        return self.expect("acquired")["token"]
+
+    def unlock(self):
+        self.send("unlock")
+        self.expect("released")
+
+
+class RustActor(Actor):
+    """Runs `rkv-cli lock` for each acquisition, with a command that ends at a line of input."""
+
+    def start(self):
+        self.events.append({"event": "ready"})
+
+    def exit_event(self, code):
+        if code in RKV_CLI_EVENTS:
+            return {"event": RKV_CLI_EVENTS[code]}
+        return super().exit_event(code)
+
+    def lock(self, key, ttl=LONG_TTL, timeout=None):
+        wait = [] if timeout is None else ["--wait", f"{timeout}s" if timeout else "0"]
+        script = """printf '{"event":"acquired","token":%s}\\n' "$RAFTKV_LOCK_TOKEN"; read -r _"""
+        options = ["-c", f"{HOST}:{self.port}", "lock", key, "--ttl", f"{ttl}s", *wait]
+        self.run([BIN / "rkv-cli", *options, "--", "sh", "-c", script])
+
+
+@pytest.fixture
+def start(cleanup):
+    """A function that starts one actor for each of the libraries."""
+
+    def start(server, *libraries):
+        kinds = {"rust": RustActor}
+        actors = [kinds.get(it, Actor)(cleanup, it, server.port) for it in libraries]
+        for actor in actors:
+            actor.expect("ready")
+        return actors
+
+    return start
+
+
+def wait_for_waiters(node, count):
+    wait_for(f"{count} waiters", lambda: node.info()["blocked_clients"] == count)
+
+
+def take_over(server, key):
+    """Wait for the lock as another client, and return the token."""
+    return wait_for(key, lambda: server.call("ACQUIRE", key, "successor", 1, "PX", 600_000))
+
+
+def wait_for_renewals(server, leases):
+    least = {lease: server.call("LEASE", "TTL", lease)[0] for lease in leases}
+
+    def are_renewed():
+        for lease in list(least):
+            left = server.call("LEASE", "TTL", lease)[0]
+            if left > least[lease] + 1000:
+                del least[lease]
+            else:
+                least[lease] = min(left, least[lease])
+        return not least
+
+    wait_for("a renewal of each lease", are_renewed)
+
+
+@pytest.mark.parametrize("library", LOCKS)
+def test_lock_excludes_times_out_and_passes_on(node, start, library):
+    actor, rival = start(node, library, "python" if library == "rust" else "rust")
+    rival.lock("lock")
+    tokens = [rival.token()]
+    for timeout in (0, 1):
+        began = time.monotonic()
+        actor.lock("lock", timeout=timeout)
+        actor.expect("timeout")
+        assert time.monotonic() - began >= timeout * 0.9
+    wait_for_waiters(node, 0)
+    actor.lock("lock")
+    wait_for_waiters(node, 1)
+    assert not actor.has("acquired")
+    rival.unlock()
+    tokens.append(actor.token())
+    assert node.call("GETREV", "lock")[1] == tokens[-1]
+    actor.unlock()
+    wait_for("the release", lambda: not node.call("EXISTS", "lock"))
+
+    def try_once():
+        actor.lock("lock", timeout=0)
+        return actor.expect("acquired", "timeout").get("token")
+
+    # A try also fails if the node is too slow.
+    tokens.append(wait_for("a successful try", try_once))
+    actor.unlock()
+    assert tokens == sorted(set(tokens))
+    wait_for("the end of all leases", lambda: node.call("LEASE", "LIST") == [])
+    assert not actor.has("lost")
+
+
+def test_threads_and_tasks_that_share_a_lock_exclude_each_other(node, start):
+    actors = start(node, *PACKAGES)
+    for actor in actors:
+        actor.send("contend", key="lock", tasks=4, rounds=5)
+    tokens = set()
+    for actor in actors:
+        result = actor.expect("contended")
+        assert result["overlaps"] == 0, actor.library
+        assert result["tokens"] == sorted(result["tokens"]), actor.library
+        tokens.update(result["tokens"])
+    assert len(tokens) == len(actors) * 4 * 5
+
+
+def test_waiter_keeps_its_place_beyond_the_default_timeout(node, start):
+    overtaken = start(node, *LOCKS)
+    # A waiter can be overtaken if the lock is released between two of its requests, or if it stalls
+    # for long. One that goes to the back is overtaken in every attempt.
+    for attempt in range(5):
+        keys = {actor: f"{actor.library}:{attempt}" for actor in overtaken}
+        for actor, key in keys.items():
+            node.call("SET", key, "first")
+            actor.lock(key)
+        wait_for_waiters(node, len(keys))
+        for key in keys.values():
+            node.connect().sendall(encode(("ACQUIRE", key, "later", 0, "PX", 600_000)))
+        wait_for_waiters(node, 2 * len(keys))
+        time.sleep(DEFAULT_TIMEOUT_S + 1)
+        overtaken = []
+        for actor, key in keys.items():
+            node.call("DEL", key)
+            if wait_for("the next holder", functools.partial(node.call, "GET", key)) == b"later":
+                overtaken.append(actor)
+                node.call("DEL", key)
+            actor.token()
+            actor.unlock()
+        if not overtaken:
+            break
+    assert [actor.library for actor in overtaken] == []
+
+
+@pytest.mark.parametrize("edit", ["DEL {}", "SET {} edited KEEPTTL", "LEASE REVOKE {}"])
+def test_holder_notices_that_its_lock_was_broken(node, start, edit):
+    actors = start(node, *LOCKS)
+    for actor in actors:
+        actor.lock(actor.library, SHORT_TTL)
+    for actor in actors:
+        actor.token()
+    targets = node.call("LEASE", "LIST") if "LEASE" in edit else LOCKS
+    node.pipeline(*(edit.format(target).split() for target in targets))
+    for actor in actors:
+        actor.expect("lost")
+
+
+def test_paused_holder_is_fenced_and_leaves_its_successor_alone(node, start):
+    actors = start(node, *LOCKS)
+    for actor in actors:
+        actor.lock(actor.library, SHORT_TTL)
+    tokens = {actor: actor.token() for actor in actors}
+    # rkv-cli has exited if a stall has already cost it the lock.
+    with paused(actor for actor in actors if not actor.has("lost")):
+        for actor in actors:
+            assert take_over(node, actor.library) > tokens[actor]
+    for actor in actors:
+        actor.expect("lost")
+        if actor.library != "rust":
+            actor.unlock()
+        assert node.call("GET", actor.library) == b"successor"
+
+
+def test_everything_outlasts_a_leader_kill(new_cluster, start):
+    cluster = new_cluster(3).start()
+    proxy = Proxy(cluster).start()
+    holders, waiters = start(proxy, *LOCKS), start(proxy, *LOCKS[1:], LOCKS[0])
+    watchers = holders[: len(PACKAGES)]
+    for actor in watchers:
+        actor.send("config", prefix="config:")
+        actor.expect("config", items={})
+    for holder in holders:
+        holder.lock(holder.library, ttl=60)
+    tokens = [holder.token() for holder in holders]
+    for holder, waiter in zip(holders, waiters):
+        waiter.lock(holder.library)
+    blocked = len(waiters) + len(watchers)
+    wait_for("waiters", lambda: sum(n.info()["blocked_clients"] for n in cluster.nodes) >= blocked)
+
+    cluster.leader_first()[0].kill()
+    wait_for("a new leader", lambda: proxy.call("SET", "config:mode", "fast"))
+    for actor in watchers:
+        actor.expect("config", items={"mode": "fast"})
+    wait_for_renewals(proxy, proxy.call("LEASE", "LIST"))
+    for holder, waiter, token in zip(holders, waiters, tokens):
+        assert proxy.call("GETREV", holder.library)[1] == token
+        assert not holder.has("lost") and not waiter.has("acquired")
+        holder.unlock()
+        assert waiter.token() > token
+
+
+def test_partition_ends_locks_and_the_rest_recovers(new_cluster, start):
+    cluster = new_cluster(3)
+    links = Links(cluster)
+    proxy = Proxy(cluster.start()).start()
+    node = cluster.nodes[0]
+    actors = start(proxy, *LOCKS)
+    services = actors[: len(PACKAGES)]
+    everyone = dict.fromkeys(PACKAGES, "up")
+    for actor in services:
+        actor.send("register", prefix="web:", instance=actor.library, value="up", ttl=SHORT_TTL)
+        actor.expect("registered")
+        actor.send("instances", prefix="web:")
+    for actor in services:
+        actor.expect("instances", items=everyone)
+    for actor in actors:
+        actor.lock(actor.library, SHORT_TTL)
+    tokens = {actor: actor.token() for actor in actors}
+
+    with links.cut(cluster.nodes):
+        for actor in actors:
+            # The renewals hang, so only the holder's own clock can report the loss.
+            actor.expect("lost")
+            assert take_over(node, actor.library) > tokens[actor]
+        wait_for("the entries to expire", lambda: node.call("KRANGE", "web:", "web;")[1] == [])
+        wait_for("a write", lambda: node.call("SET", "web:new", "up"))
+    for actor in services:
+        actor.expect("instances", items=everyone | {"new": "up"})
+        actor.unlock()
+        assert wait_for("a read", functools.partial(node.call, "GET", actor.library)) == b"successor"
+
+
+def test_each_library_leads_and_all_observe_it(node, start):
+    actors = start(node, *PACKAGES)
+    # This key has the election's key as a prefix.
+    node.call("SET", "leader:other", "0:other")
+    for actor in actors:
+        actor.send("observe", key="leader")
+        assert actor.expect("leader")["value"] is None
+    previous, tokens = None, []
+    for candidate in actors:
+        value = f"{candidate.library}:8080 é"
+        candidate.send("campaign", key="leader", value=value, ttl=LONG_TTL)
+        if previous:
+            wait_for_waiters(node, len(actors) + 1)
+            assert not candidate.has("elected")
+            previous.send("resign")
+            previous.expect("resigned")
+        tokens.append(candidate.expect("elected")["token"])
+        for actor in actors:
+            actor.expect("leader", value=value)
+        previous = candidate
+    assert tokens == sorted(set(tokens))
+    previous.send("resign")
+    for actor in actors:
+        actor.expect("leader", value=None)
+        assert not actor.has("lost")
+
+
+def test_deposed_leader_is_notified_and_can_lead_again(node, start):
+    actors = start(node, *PACKAGES)
+    for actor in actors:
+        actor.send("campaign", key=actor.library, value="first", ttl=SHORT_TTL)
+    tokens = {actor: actor.expect("elected")["token"] for actor in actors}
+    node.call("DEL", *PACKAGES)
+    for actor in actors:
+        actor.expect("lost")
+        actor.send("campaign", key=actor.library, value="second", ttl=LONG_TTL)
+        assert actor.expect("elected")["token"] > tokens[actor]
+
+
+def test_registry_follows_its_instances(node, start):
+    watchers, services = start(node, *PACKAGES), start(node, *PACKAGES)
+
+    def expect_everywhere(items):
+        for actor in watchers:
+            actor.expect("instances", items=items)
+
+    def register(actors, ttl):
+        for actor in actors:
+            actor.send("register", prefix="web:", instance=actor.library, value="up", ttl=ttl)
+            actor.expect("registered")
+        expect_everywhere(dict.fromkeys(PACKAGES, "up"))
+
+    for actor in watchers:
+        actor.send("instances", prefix="web:")
+    expect_everywhere({})
+    register(watchers, LONG_TTL)
+    for actor in watchers:
+        actor.send("deregister")
+        actor.expect("deregistered")
+    expect_everywhere({})
+
+    register(services, SHORT_TTL)
+    node.pipeline(*(("LEASE", "REVOKE", lease) for lease in node.call("LEASE", "LIST")))
+    node.call("SET", "web:static", "up")
+    expect_everywhere(dict.fromkeys([*PACKAGES, "static"], "up"))
+    for actor in services:
+        actor.process.kill()
+    expect_everywhere({"static": "up"})
+
+
+@pytest.mark.parametrize("library", PACKAGES)
+def test_config_follows_every_kind_of_change(node, start, library):
+    (actor,) = start(node, library)
+    items = {f"key{number}": "v" for number in range(2500)}
+    node.pipeline(*(("SET", f"c:{key}", value) for key, value in items.items()))
+    node.call("MSET", "c", "outside", "c;", "outside")
+    actor.send("config", prefix="c:")
+    assert actor.expect("config")["items"] == items
+    large = "v" * 9 * MIB
+    for command, items in [
+        (["FLUSHDB"], {}),
+        (["SET", "c:a", "é"], {"a": "é"}),
+        (["APPEND", "c:a", "2"], {"a": "é2"}),
+        (["RENAME", "c:a", "c:b"], {"b": "é2"}),
+        (["MSET", "c:a", "", "d:a", "outside"], {"a": "", "b": "é2"}),
+        (["PEXPIRE", "c:b", 1], {"a": ""}),
+        (["SET", "c:a", large], {"a": large}),
+        (["DEL", "c:a"], {}),
+    ]:
+        node.call(*command)
+        actor.expect("config", items=items)
+
+
+def test_config_is_read_again_once_its_revision_is_gone(node, start):
+    actors = start(node, *PACKAGES)
+    node.call("SET", "c:old", 1)
+    for actor in actors:
+        actor.send("config", prefix="c:")
+        actor.expect("config", items={"old": "1"})
+    with paused(actors):
+        wait_for_waiters(node, 0)
+        revision = node.call("SET", "c:new", 2, "REV")
+        node.call("DEL", "c:old")
+        for _ in range(80):
+            node.call("SET", "other", b"v" * 256 * KIB)
+        assert node.pipeline(("KREAD", "c:", revision))[0].code == "COMPACTED"
+    for actor in actors:
+        actor.expect("config", items={"new": "2"})
