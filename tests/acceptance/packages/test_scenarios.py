@@ -31,7 +31,7 @@ from pathlib import Path
 import pytest
 from client_proxy import Links, Proxy
 from faults import spawn
-from harness import BIN, HOST, KIB, MIB, NODE_ENV, ROOT, encode, paused, wait_for
+from harness import BIN, KIB, MIB, NODE_ENV, ROOT, encode, paused, wait_for
 
 pytestmark = pytest.mark.slow
 HERE = Path(__file__).parent
@@ -51,8 +51,8 @@ def has_node_package(name):
 
 
 class Actor:
-    def __init__(self, cleanup, library, port):
-        self.cleanup, self.library, self.port, self.events = cleanup, library, port, []
+    def __init__(self, cleanup, library, server):
+        self.cleanup, self.library, self.server, self.events = cleanup, library, server, []
         self.start()
 
     def start(self):
@@ -64,7 +64,7 @@ class Actor:
             if not has_node_package(package):
                 pytest.skip(f"needs the Node package {package}")
             program, env = ["node", HERE / "actor.js"], NODE_ENV
-        self.run([*program, self.library, str(self.port)], env)
+        self.run([*program, self.library, str(self.server.port)], env)
 
     def run(self, command, env=None):
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
@@ -127,7 +127,10 @@ class RustActor(Actor):
     def lock(self, key, ttl=LONG_TTL, timeout=None):
         wait = [] if timeout is None else ["--wait", f"{timeout}s" if timeout else "0"]
         script = """printf '{"event":"acquired","token":%s}\\n' "$RAFTKV_LOCK_TOKEN"; read -r _"""
-        options = ["-c", f"{HOST}:{self.port}", "lock", key, "--ttl", f"{ttl}s", *wait]
+        # The Rust client fails over by itself, so it uses the proxy's nodes instead of the proxy.
+        nodes = getattr(self.server, "seeds", [self.server])
+        addresses = ",".join(node.advertised or node.address for node in nodes)
+        options = ["-c", addresses, "lock", key, "--ttl", f"{ttl}s", *wait]
         self.run([BIN / "rkv-cli", *options, "--", "sh", "-c", script])
 
 
@@ -137,7 +140,7 @@ def start(cleanup):
 
     def start(server, *libraries):
         kinds = {"rust": RustActor}
-        actors = [kinds.get(it, Actor)(cleanup, it, server.port) for it in libraries]
+        actors = [kinds.get(it, Actor)(cleanup, it, server) for it in libraries]
         for actor in actors:
             actor.expect("ready")
         return actors
@@ -326,7 +329,8 @@ def test_partition_ends_locks_and_the_rest_recovers(new_cluster, start):
     for actor in services:
         actor.expect("instances", items=everyone | {"new": "up"})
         actor.unlock()
-        assert wait_for("a read", functools.partial(node.call, "GET", actor.library)) == b"successor"
+        owner = wait_for("a read", functools.partial(node.call, "GET", actor.library))
+        assert owner == b"successor"
 
 
 def test_each_library_leads_and_all_observe_it(node, start):
