@@ -59,7 +59,7 @@ class Election(Holder[threading.Event]):
         super().__init__(Threads(client), key, ttl, on_lost)
 
     def campaign(self, value: str, timeout: float | None = None) -> bool:
-        """Wait to become the leader, whose `value` observers see. Return False after the timeout."""
+        """Wait to become the leader, whose `value` observers see. Return False on a timeout."""
         return run(self._campaign(value, timeout))
 
     def resign(self) -> None:

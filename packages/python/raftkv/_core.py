@@ -5,6 +5,7 @@ takes effect even while the client hangs in its own retries, and the job still c
 Every command here is safe to repeat. The Node package uses the same keys and values.
 """
 
+import asyncio
 import inspect
 import logging
 import math
@@ -107,11 +108,11 @@ class Lease(Worker[Event]):
             return False
         return bool(is_met)
 
-    async def revoke(self) -> None:
+    async def revoke(self, timeout: float) -> None:
         """If this fails, the lease expires instead."""
-        deadline = time.monotonic() + GRACE_S
+        deadline = time.monotonic() + timeout
         with suppress(TimeoutError):
-            async with self.runtime.limit(GRACE_S):
+            async with self.runtime.limit(timeout):
                 while time.monotonic() < deadline:
                     try:
                         await self.runtime.call("LEASE", "REVOKE", self.id)
@@ -126,7 +127,7 @@ class Lease(Worker[Event]):
         done = self.runtime.event()
 
         async def revoke() -> None:
-            await self.revoke()
+            await self.revoke(self.ttl)
             done.set()
 
         self.stopped.set()
@@ -142,9 +143,13 @@ class Lease(Worker[Event]):
         async def write() -> None:
             try:
                 await job
-            finally:
+            except asyncio.CancelledError:
+                # The event loop is shutting down, and waits for this task.
                 if self.stopped.is_set():
-                    await self.revoke()
+                    await self.revoke(GRACE_S)
+                raise
+            if self.stopped.is_set():
+                await self.revoke(self.ttl)
 
         self.runtime.spawn(write())
 

@@ -33,9 +33,9 @@ class Runtime(ABC, Generic[Event]):
     """Sends commands on one client. Replies are bytes, even if the client decodes responses."""
 
     def __init__(self, client: Any, kind: type) -> None:
-        if not isinstance(client, kind):
-            raise TypeError("raftkv needs a redis.Redis, and raftkv.asyncio a redis.asyncio.Redis")
         self.client: Any = client
+        if not issubclass(type(client), kind):
+            raise TypeError("raftkv needs a redis.Redis, and raftkv.asyncio a redis.asyncio.Redis")
         if self.client.connection or getattr(client, "single_connection_client", False):
             raise ValueError("a wait would delay other commands; turn off single_connection_client")
         socket_timeout = self.client.connection_pool.connection_kwargs.get("socket_timeout")

@@ -56,7 +56,7 @@ class Election(Holder[asyncio.Event]):
         super().__init__(Tasks(client), key, ttl, on_lost)
 
     async def campaign(self, value: str, timeout: float | None = None) -> bool:
-        """Wait to become the leader, whose `value` observers see. Return False after the timeout."""
+        """Wait to become the leader, whose `value` observers see. Return False on a timeout."""
         return await self._campaign(value, timeout)
 
     async def resign(self) -> None:
