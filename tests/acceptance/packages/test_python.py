@@ -1,0 +1,204 @@
+"""The Python package's installation, and the behaviour that the shared scenarios cannot express."""
+
+import asyncio
+import importlib
+import os
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis
+import redis.asyncio
+from harness import HOST, MIB, ROOT, TIMEOUT_S, paused, wait_for
+from redis.exceptions import LockError, LockNotOwnedError, NoPermissionError
+
+PACKAGE = ROOT / "packages/python"
+LONG_TTL = 600
+
+
+@pytest.fixture
+def raftkv(monkeypatch):
+    monkeypatch.syspath_prepend(PACKAGE)
+    importlib.import_module("raftkv.asyncio")
+    return importlib.import_module("raftkv")
+
+
+@pytest.fixture
+def client(node):
+    with redis.Redis(HOST, node.port, socket_timeout=TIMEOUT_S) as client:
+        yield client
+
+
+def wait_for_no_leases(node):
+    wait_for("the end of all leases", lambda: node.call("LEASE", "LIST") == [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_package_installs_outside_the_checkout(node, tmp_path, source):
+    def pip(command, *arguments):
+        offline = ["--no-build-isolation", "--no-deps", "--no-index", "--no-cache-dir"]
+        program = [sys.executable, "-m", "pip", "--disable-pip-version-check", command, "-q"]
+        subprocess.check_call([*program, *offline, *arguments], cwd=tmp_path)
+
+    if source == "wheel":
+        pip("wheel", PACKAGE)
+        (requirement,) = tmp_path.glob("raftkv-*-py3-none-any.whl")
+    else:
+        # A new repository also covers uncommitted changes, and a tree that is not a checkout.
+        repository = tmp_path / "repository"
+        shutil.copytree(PACKAGE, repository / "packages/python")
+        shutil.copy(ROOT / ".gitignore", repository)
+        git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
+        for command in ("init -q", "add .", "commit -q --no-gpg-sign -m test"):
+            subprocess.check_call([*git, *command.split()], cwd=repository)
+        requirement = f"git+file://{repository}#subdirectory=packages/python"
+    site = tmp_path / "site"
+    pip("install", "--target", site, requirement)
+
+    assert (site / "raftkv/py.typed").exists()
+    (metadata,) = site.glob("raftkv-*.dist-info")
+    version = metadata.stem.removeprefix("raftkv-")
+    assert f'\nversion = "{version}"\n' in (ROOT / "Cargo.toml").read_text()
+    program = f"""
+import raftkv.asyncio, redis
+with raftkv.Lock(redis.Redis("{HOST}", {node.port}), "lock", {LONG_TTL}) as lock:
+    print(lock.held, raftkv.__file__)
+"""
+    env = os.environ | {"PYTHONPATH": str(site)}
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=site.parent, env=env)
+    assert output.decode() == f"True {site}/raftkv/__init__.py\n"
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("decode_responses", [False, True])
+def test_values_do_not_depend_on_the_client(raftkv, node, protocol, decode_responses):
+    node.call("SET", b"c:\xff", "é".encode()[:1])
+    node.call("HSET", "c:hash", "field", "value")
+    with redis.Redis(HOST, node.port, protocol=protocol, decode_responses=decode_responses) as r:
+        with raftkv.Config(r, "c:") as config:
+            assert config.items == {"\udcff": "\udcc3", "hash": ""}
+            node.call("APPEND", b"c:\xff", "é".encode()[1:])
+            wait_for("the whole character", lambda: config.get("\udcff") == "é")
+        election = raftkv.Election(r, "leader", LONG_TTL)
+        assert election.leader() is None
+        election.campaign("é:1")
+        assert election.leader() == "é:1"
+        election.resign()
+
+
+def test_mistakes_are_reported(raftkv, node, client):
+    lock = raftkv.Lock(client, "lock")
+    single = redis.Redis(HOST, node.port, single_connection_client=True)
+    node.call("ACL", "SETUSER", "guest", "on", ">secret", "~other:*", "+@all")
+    guest = redis.Redis(HOST, node.port, username="guest", password="secret")
+    stranger = redis.Redis(HOST, node.port, username="guest", password="wrong", retry=None)
+    with single, guest, stranger:
+        for error, mistake in [
+            (ValueError, lambda: raftkv.Lock(client, "lock", ttl=0)),
+            (ValueError, lambda: lock.acquire(-1)),
+            (ValueError, lambda: raftkv.Lock(single, "lock")),
+            (TypeError, lambda: raftkv.asyncio.Lock(client, "lock")),
+            (LockError, lock.release),
+            (LockError, lambda: lock.token),
+            (RuntimeError, lambda: raftkv.Config(client, "c:").items),
+            (NoPermissionError, raftkv.Lock(guest, "lock").acquire),
+            (NoPermissionError, raftkv.Config(guest, "c:").start),
+            (NoPermissionError, lambda: raftkv.Registry(guest, "web:").register("a", "up")),
+            (redis.AuthenticationError, raftkv.Lock(stranger, "lock").acquire),
+        ]:
+            with pytest.raises(error):
+                mistake()
+        wait_for_no_leases(node)
+
+
+@pytest.mark.slow
+def test_lost_lock_still_excludes_the_threads_that_share_it(raftkv, node, client):
+    reported = threading.Event()
+    lock = raftkv.Lock(client, "lock", ttl=3, on_lost=reported.set)
+    with ThreadPoolExecutor() as pool:
+        with pytest.raises(LockNotOwnedError), lock:
+            node.call("DEL", "lock")
+            assert reported.wait(TIMEOUT_S) and lock.lost.is_set() and not lock.held
+            assert not pool.submit(lock.try_acquire).result()
+        # One thread may release what another has acquired.
+        assert pool.submit(lock.acquire).result()
+        lock.release()
+
+
+@pytest.mark.slow
+def test_timeouts_hold_while_the_node_hangs(raftkv, node, client):
+    lock = raftkv.Lock(client, "lock", LONG_TTL)
+    client.ping()
+    with paused([node]):
+        began = time.monotonic()
+        with pytest.raises(redis.TimeoutError):
+            lock.acquire(0.1)
+        with pytest.raises(redis.TimeoutError):
+            raftkv.Config(client, "c:").start(0.1)
+        assert time.monotonic() - began < TIMEOUT_S
+    # The node grants the abandoned request, and the package must release that lock.
+    assert lock.acquire(TIMEOUT_S)
+    lock.release()
+    wait_for_no_leases(node)
+
+
+def test_cancelled_tasks_leave_no_lock(raftkv, node):
+    async def scenario():
+        async with redis.asyncio.Redis(host=HOST, port=node.port) as client:
+            lock = raftkv.asyncio.Lock(client, "lock", LONG_TTL)
+            # Each round cancels an acquisition and a release at a later point.
+            for steps in range(0, 60, 3):
+                for operation in (lock.acquire, lock.release):
+                    if operation == lock.release and not lock.held:
+                        assert await lock.acquire(TIMEOUT_S)
+                    task = asyncio.create_task(operation())
+                    for _ in range(steps + 1):
+                        await asyncio.sleep(0)
+                    task.cancel()
+                    await asyncio.wait([task])
+            await asyncio.to_thread(wait_for_no_leases, node)
+
+    asyncio.run(scenario())
+
+
+def test_config_outlasts_a_failing_callback_and_a_restart(raftkv, node, client):
+    config = raftkv.Config(client, "c:", on_change=lambda items: items["missing"])
+    with ThreadPoolExecutor() as pool, config:
+        reader = pool.submit(list, config.changes())
+        node.kill()
+        node.start()
+        wait_for("a write", lambda: node.call("SET", "c:a", 1))
+        wait_for("the change", lambda: config.items == {"a": "1"})
+    # Closing the copy has ended the iterator.
+    assert reader.exception() is None
+
+
+def test_config_is_consistent_when_keys_change_between_its_pages(raftkv, node):
+    node.pipeline(*(("SET", f"c:{number:04}", "v") for number in range(1500)))
+    edits = [("APPEND", "c:0000", "+"), ("APPEND", "c:1400", "+"), ("DEL", "c:0001", "c:1401")]
+
+    class Interrupted(redis.Redis):
+        def execute_command(self, *command, **options):
+            reply = super().execute_command(*command, **options)
+            while edits:
+                node.call(*edits.pop())
+            return reply
+
+    with Interrupted(HOST, node.port) as client, raftkv.Config(client, "c:") as config:
+        assert len(config.items) == 1498
+        assert config.get("0000") == config.get("1400") == "v+"
+
+
+@pytest.mark.slow
+def test_config_reads_smaller_pages_if_values_are_large(raftkv, node, client):
+    for number in range(20):
+        node.call("SETRANGE", f"c:{number}", 9 * MIB, "v")
+    assert "use LIMIT" in str(node.pipeline(("KRANGE", "c:", "c;", "VALUES"))[0])[:200]
+    config = raftkv.Config(client, "c:").start(TIMEOUT_S)
+    assert len(config.items) == 20
+    config.close()
