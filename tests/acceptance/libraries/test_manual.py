@@ -141,7 +141,8 @@ def check_programs(directory, language, interpreter):
 
 
 @pytest.mark.usefixtures("cleanup")
-def test_python_programs_print_what_their_comments_say(tmp_path):
+def test_python_programs_print_what_their_comments_say(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "packages/python"))
     check_programs(tmp_path, "python", [sys.executable, "-c"])
 
 
@@ -152,5 +153,8 @@ def test_node_programs_print_what_their_comments_say(tmp_path):
     if not shutil.which("node") or not packages:
         pytest.skip("needs the Node packages bullmq, ioredis, redis")
     # `import` ignores NODE_PATH.
-    (tmp_path / "node_modules").symlink_to(packages)
+    (tmp_path / "node_modules").mkdir()
+    for package in packages.iterdir():
+        (tmp_path / "node_modules" / package.name).symlink_to(package)
+    (tmp_path / "node_modules/raftkv").symlink_to(ROOT)
     check_programs(tmp_path, "js", ["node", "--input-type=module", "-e"])
