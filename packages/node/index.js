@@ -103,7 +103,7 @@ function duplicate(client) {
   const closing = new AbortController();
   const copy = client.duplicate({
     socket: { ...client.options.socket, reconnectStrategy: false, socketTimeout: undefined, signal: closing.signal },
-    commandOptions: undefined,
+    commandOptions: { timeout: undefined },
     clientSideCache: undefined,
   });
   const options = { typeMapping: { ["$".charCodeAt(0)]: Buffer } };

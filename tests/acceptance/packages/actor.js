@@ -29,7 +29,8 @@ const operations = {
       if (hold) announce("acquired", (held = hold));
       else emit("timeout");
     } catch (error) {
-      if (!(error instanceof LockTimeoutError)) throw error;
+      // A try also rejects if the node is too slow.
+      if (!(error instanceof LockTimeoutError) && timeout !== 0) throw error;
       emit("timeout");
     }
   },
