@@ -144,7 +144,8 @@ impl ClientError {
     }
 
     /// Whether the cause may end without any action by the client or its user.
-    pub(crate) fn is_temporary(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_temporary(&self) -> bool {
         match self {
             ClientError::Reply(reply) => reply.is_retryable() || reply.code() == "BUSY",
             ClientError::Unreachable { .. } | ClientError::NotSent | ClientError::InDoubt(_) => {

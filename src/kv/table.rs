@@ -7,7 +7,7 @@ use super::commands::data::{
     scan, scoped, session, strings, substrings, swap, transaction, txn, upload,
 };
 use super::commands::server::{
-    acl, cluster, config, connection, fence, general, latency, monitor, pubsub, watches,
+    acl, cluster, config, connection, fence, general, latency, locks, monitor, pubsub, watches,
 };
 use super::dispatch::{Spec, Table, flatten};
 use super::script;
@@ -49,6 +49,7 @@ static NAMED: &[&[Spec]] = &[
     expiry::COMMANDS,
     lease::COMMANDS,
     lock::COMMANDS,
+    locks::COMMANDS,
     transaction::COMMANDS,
     txn::COMMANDS,
     watches::COMMANDS,

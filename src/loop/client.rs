@@ -482,6 +482,7 @@ impl Client {
             (_, false) => self.deadline = Instant::NEVER,
             (true, true) => {}
         }
+        self.report_departed_waiter(shared);
         match flow {
             Flow::Open => {}
             Flow::Ended => {
@@ -493,6 +494,15 @@ impl Client {
                 shared.violations += 1;
                 self.close(now);
             }
+        }
+    }
+
+    /// An HTTP connection is not read during a request, so the node would not see its end, and would
+    /// give a lock to a client that has gone.
+    pub(super) fn report_departed_waiter(&self, shared: &mut Shared) {
+        let has_ended = self.read_closed || self.stream.has_ended();
+        if has_ended && self.conversation.http().is_some_and(Session::awaits_lock) {
+            shared.half_closed.push(self.id);
         }
     }
 

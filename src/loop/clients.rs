@@ -212,6 +212,7 @@ impl Clients {
         if event.is_error() || event.is_read_closed() && client.has_unread_tls_hello() {
             client.cut_off();
         }
+        client.report_departed_waiter(&mut self.shared);
         if event.is_writable() && !client.in_dirty {
             client.in_dirty = true;
             self.dirty.push_back(id);

@@ -139,7 +139,7 @@ fn classify(spec: &Spec, args: Args<'_>) -> Class {
             }
         }
         _ if blocks || spec.has(Trait::Waits) => Class::Wait,
-        _ if spec.has(Trait::ListsKeys) => Class::SlowRead,
+        _ if spec.has(Trait::ListsKeys) || spec.has(Trait::ShowsKeys) => Class::SlowRead,
         _ if spec.is_data() => Class::Read,
         "quit" => Class::Last,
         "auth" | "hello" | "reset" | "discard" => Class::Alone,
@@ -325,7 +325,7 @@ mod tests {
             (Class::Free, "PING,INFO,CONFIG GET a,CLIENT ID,NOPE,GET,EXEC,PROXY OPEN,ACL WHOAMI"),
             (Class::Stateful, "SELECT 1,CLIENT REPLY OFF,WATCH a,SUBSCRIBE a,KWATCH a"),
             (Class::Read, "GET a,XREAD STREAMS a 0,DBSIZE"),
-            (Class::SlowRead, "KEYS *"),
+            (Class::SlowRead, "KEYS *,LOCKINFO a"),
             (Class::Write, "SET a 1,PUBLISH a 1,FLUSHALL,XREADGROUP GROUP g c STREAMS a >"),
             (Class::Pop, "BLPOP a 0,XREADGROUP GROUP g c BLOCK 0 STREAMS a >"),
             (Class::Wait, "XREAD BLOCK 0 STREAMS a $,WAIT 1 0"),

@@ -63,6 +63,8 @@ settings! {
     /// Clients that send the commands that other workloads do not cover. From the third on, they
     /// coordinate through locks, transactions, messages and users.
     visitors = 0,
+    /// Whether the coordinating visitors also wait in `ACQUIRE`, and edit keys that have leases.
+    acquires = 0,
     /// Milliseconds until a client times out, or a watcher moves to another node.
     client_timeout_ms = 1000,
     /// The size of a log segment in KiB.

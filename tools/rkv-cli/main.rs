@@ -22,7 +22,9 @@ mod input;
 mod journal;
 mod latency;
 mod lock;
+mod locks;
 mod migrate;
+mod on_change;
 mod paint;
 mod pipe;
 mod prompt;
@@ -39,7 +41,7 @@ mod watch;
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, IsTerminal, Read as _, Write};
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -74,6 +76,8 @@ Examples:
   rkv-cli status                         check the cluster; list its problems and their fixes
   rkv-cli diagnose FILE                  collect every node's state for a bug report
   rkv-cli lock NAME -- COMMAND           run a command on one machine at a time; see lock --help
+  rkv-cli locks lock:                    list holders and waiters; unlock NAME TOKEN breaks a lock
+  rkv-cli register KEY VALUE -- COMMAND  keep a key registered while a command runs
   rkv-cli RAFT NODES                     list the members and the leader
   rkv-cli RAFT ADD 4 10.0.0.4:7201 10.0.0.4:7101    add a member and wait until it votes
   rkv-cli RAFT FINALIZE                  end the hold on an upgrade, and make it final
@@ -90,6 +94,7 @@ Examples:
   rkv-cli --scan --pattern 'user:*'      list keys
   rkv-cli -x SET logo < logo.png         take the last argument from stdin
   rkv-cli --watch user:                  stream changes under a prefix, once and in order
+  rkv-cli --watch config: -- ./reload    run a command now, and whenever the prefix has changed
   rkv-cli --latency GET greeting         measure read latency
   rkv-cli --pipe < commands.txt          bulk load: RESP, or one command per line
   printf 'SET a 1\\nGET a\\n' | rkv-cli    one command per line, each reply shown
@@ -107,7 +112,7 @@ it is unavailable, and 1 if something could not be checked.";
 #[command(name = "rkv-cli", version, about = "A client for raftkv", long_about = LONG_ABOUT)]
 #[command(after_help = AFTER_HELP, mut_arg("socket", |it| it.short('s')))]
 struct Arguments {
-    /// Stream changes to keys with this prefix, with their revisions, across failovers
+    /// Stream changes to keys with this prefix across failovers, or run `-- COMMAND` after them
     #[arg(long, value_name = "PREFIX", group = "mode")]
     #[arg(help_heading = "Instead of a command")]
     watch: Option<OsString>,
@@ -160,7 +165,7 @@ struct Arguments {
     #[arg(short = 'n', value_name = "NUMBER", conflicts_with = "count")]
     number: Option<u64>,
 
-    /// Exit after this many changes (--watch), lines (--stat) or commands (--latency)
+    /// Exit after this many changes or runs (--watch), lines (--stat) or commands (--latency)
     #[arg(long, value_name = "NUMBER")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     #[arg(help_heading = "Instead of a command")]
@@ -442,6 +447,8 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
         Ok(migrate::run(&options, command, arguments.connect.db))
     } else if backup::handles(command) {
         Ok(backup::run(&options, command, &arguments.connect))
+    } else if locks::handles(command) {
+        locks::run(client, command, output)
     } else if finalize::handles(command) {
         match finalize::run(client, &options) {
             Ok(text) => writeln!(io::stdout(), "{text}").map(|()| Outcome::Done),
@@ -480,16 +487,24 @@ fn parse_and_run() -> ExitCode {
     options.retry_timeout = options.retry_timeout.max(options.reply_timeout + FAILOVER_MARGIN);
     let command = std::mem::take(&mut arguments.command);
     let mut command: Vec<Vec<u8>> = command.into_iter().map(OsString::into_vec).collect();
-    let has_mode =
-        arguments.watch.is_some() || arguments.stat || arguments.bigkeys || arguments.scan;
-    if (has_mode || arguments.pipe) && !command.is_empty() {
-        eprintln!(
-            "rkv-cli: --watch, --stat, --bigkeys, --scan and --pipe take no command; see --help"
-        );
+    let is_verbatim = std::env::args_os().rev().nth(command.len()).is_some_and(|arg| arg == "--");
+    if let Some(prefix) = &arguments.watch
+        && !command.is_empty()
+    {
+        if is_verbatim && arguments.from.is_none() {
+            return on_change::run(options, prefix.as_bytes(), &command, arguments.count);
+        }
+        eprintln!("rkv-cli: --watch takes a program only after --, and without --from; see --help");
+        return ExitCode::from(Outcome::BadUsage as u8);
+    }
+    let has_mode = arguments.stat || arguments.bigkeys || arguments.scan || arguments.pipe;
+    if has_mode && !command.is_empty() {
+        eprintln!("rkv-cli: --stat, --bigkeys, --scan and --pipe take no command; see --help");
         return ExitCode::from(Outcome::BadUsage as u8);
     }
     if lock::handles(&command) && (arguments.last_from_stdin || arguments.latency) {
-        eprintln!("rkv-cli: lock takes neither -x nor --latency; its command reads stdin itself");
+        let name = command[0].escape_ascii();
+        eprintln!("rkv-cli: {name} takes neither -x nor --latency; its command reads stdin itself");
         return ExitCode::from(Outcome::BadUsage as u8);
     }
     if arguments.count.is_some() && !arguments.takes_count() {
@@ -498,7 +513,6 @@ fn parse_and_run() -> ExitCode {
     }
     let has_own_flags =
         migrate::handles(&command) || backup::handles(&command) || lock::handles(&command);
-    let is_verbatim = std::env::args_os().rev().nth(command.len()).is_some_and(|arg| arg == "--");
     if !has_own_flags
         && !is_verbatim
         && let Err(problem) = shorthand::refuse_flags(&Arguments::command(), &mut command)

@@ -19,6 +19,8 @@ pub(super) enum Json<'a> {
     Null,
     Bool(bool),
     Number(i64),
+    /// A number that is written as a string.
+    Id(u64),
     Bytes(&'a [u8]),
     List(Vec<Json<'a>>),
     Object(Vec<(&'static str, Json<'a>)>),
@@ -53,6 +55,7 @@ impl Serialize for Json<'_> {
             Json::Absent | Json::Null => return serializer.serialize_none(),
             Json::Bool(value) => return value.serialize(serializer),
             Json::Number(value) => return value.serialize(serializer),
+            Json::Id(id) => return serializer.collect_str(id),
             Json::List(items) => return items.serialize(serializer),
             Json::Bytes(bytes) => {
                 return match as_text(bytes) {

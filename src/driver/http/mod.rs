@@ -8,6 +8,7 @@
 
 mod batch;
 mod conditions;
+mod coordination;
 mod guard;
 mod json;
 mod render;
@@ -88,6 +89,12 @@ impl Session {
     pub fn has_input(&self) -> bool {
         self.has_input && matches!(self.state, State::Reading)
             || matches!(self.state, State::Resuming(_))
+    }
+
+    /// Whether the request in flight may be waiting for a lock.
+    pub fn awaits_lock(&self) -> bool {
+        use coordination::Answer::Acquired;
+        matches!(self.state, State::Executing(Shape::Coordination(Acquired(_))))
     }
 
     pub fn is_closed(&self) -> bool {

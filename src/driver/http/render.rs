@@ -2,6 +2,7 @@
 
 use super::batch::{self, Kind};
 use super::conditions::MISSING;
+use super::coordination::Answer;
 use super::json::Json;
 use super::response::{Response, TEXT};
 use crate::diagnosis::Unready;
@@ -21,6 +22,7 @@ pub(super) enum Shape {
     Revision,
     List,
     Batch(Vec<(Kind, Vec<u8>)>),
+    Coordination(Answer),
     Watch,
     /// The RESP2 reply, as nested arrays.
     Nested,
@@ -52,6 +54,7 @@ impl Shape {
                 Response::error(404, "not_found", "the consumer group does not exist")
             }
             (_, Reply::Error(error), _) => Response::from_error(error),
+            (Shape::Coordination(answer), ..) => answer.render(reply),
             (Shape::Nested, ..) => {
                 let mut encoded = Vec::new();
                 reply.encode(Protocol::Resp2, &mut encoded);

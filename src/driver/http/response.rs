@@ -91,6 +91,7 @@ impl Response {
             "NOAUTH" | "WRONGPASS" => (401, "unauthorized"),
             "DENIED" => (403, "protected_mode"),
             "NOPERM" => (403, "forbidden"),
+            "NOLEASE" => (404, "no_lease"),
             "WRONGTYPE" => (409, "wrong_type"),
             "COMPACTED" => (410, "compacted"),
             // Clients and load balancers would take a 5xx status to the next node, and crash that.
@@ -179,6 +180,7 @@ fn status_line(status: u16) -> &'static str {
         413 => "413 Request Entity Too Large",
         414 => "414 URI Too Long",
         422 => "422 Unprocessable Content",
+        423 => "423 Locked",
         431 => "431 Request Header Fields Too Large",
         503 => "503 Service Unavailable",
         504 => "504 Gateway Timeout",

@@ -10,7 +10,7 @@ use super::conditions::{Check, Conditions};
 use super::guard::{self, Policy};
 use super::render::Shape;
 use super::response::{JSON, Response, TEXT};
-use super::{batch, json};
+use super::{batch, coordination, json};
 use crate::driver::conversation::Inbox;
 use crate::kv::dispatch::ReadMode;
 use crate::limits::{self, Sizes};
@@ -32,6 +32,7 @@ const ASSETS: &[(&str, &str, &str)] = &[
     ("/ui/charts.js", "text/javascript", include_str!("assets/charts.js")),
     ("/ui/keys.js", "text/javascript", include_str!("assets/keys.js")),
     ("/ui/load.js", "text/javascript", include_str!("assets/load.js")),
+    ("/ui/locks.js", "text/javascript", include_str!("assets/locks.js")),
     ("/ui/memory.js", "text/javascript", include_str!("assets/memory.js")),
     ("/ui/stream.js", "text/javascript", include_str!("assets/stream.js")),
     ("/openapi.json", JSON, include_str!("assets/openapi.json")),
@@ -39,7 +40,8 @@ const ASSETS: &[(&str, &str, &str)] = &[
 ];
 const REVISIONS: RangeInclusive<u64> = 0..=i64::MAX as u64;
 const TTLS_MS: RangeInclusive<u64> = 1..=(1 << 53) - 1;
-const READ: &str = "GET, HEAD";
+pub(super) const IDS: RangeInclusive<u64> = 1..=i64::MAX as u64;
+pub(super) const READ: &str = "GET, HEAD";
 
 /// A command, and how its reply is rendered.
 pub(super) struct HttpCommand {
@@ -100,7 +102,11 @@ pub(super) fn check_size(what: &str, bytes: usize, limit: usize) -> Result<(), R
     }
 }
 
-fn within(name: &str, value: Option<u64>, range: RangeInclusive<u64>) -> Result<u64, Response> {
+pub(super) fn within(
+    name: &str,
+    value: Option<u64>,
+    range: RangeInclusive<u64>,
+) -> Result<u64, Response> {
     let invalid = || {
         Response::invalid(format!(
             "{name} must be an integer from {} to {}",
@@ -111,7 +117,7 @@ fn within(name: &str, value: Option<u64>, range: RangeInclusive<u64>) -> Result<
     value.filter(|value| range.contains(value)).ok_or_else(invalid)
 }
 
-fn number(name: &str, text: &[u8], range: RangeInclusive<u64>) -> Result<u64, Response> {
+pub(super) fn number(name: &str, text: &[u8], range: RangeInclusive<u64>) -> Result<u64, Response> {
     within(name, String::from_utf8_lossy(text).parse().ok(), range)
 }
 
@@ -121,7 +127,7 @@ pub(super) fn check_ttl(ttl_ms: Option<f64>) -> Result<Option<u64>, Response> {
         .transpose()
 }
 
-fn unescape(text: &[u8]) -> Result<Cow<'_, [u8]>, Response> {
+pub(super) fn unescape(text: &[u8]) -> Result<Cow<'_, [u8]>, Response> {
     let mut escapes = text.split(|byte| *byte == b'%').skip(1);
     match escapes
         .all(|rest| rest.get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit)))
@@ -139,7 +145,7 @@ fn split(text: &[u8], separator: u8) -> (&[u8], &[u8]) {
 
 /// The parameters that no handler has taken yet.
 #[derive(Default)]
-struct Query<'a>(Vec<(&'a [u8], Vec<u8>)>);
+pub(super) struct Query<'a>(Vec<(&'a [u8], Vec<u8>)>);
 
 impl<'a> Query<'a> {
     fn add(&mut self, encoded: &'a [u8]) -> Result<(), Response> {
@@ -158,7 +164,7 @@ impl<'a> Query<'a> {
         Some(self.0.remove(at).1)
     }
 
-    fn require(&mut self, name: &str) -> Result<Vec<u8>, Response> {
+    pub fn require(&mut self, name: &str) -> Result<Vec<u8>, Response> {
         self.take(name).ok_or_else(|| Response::invalid(format!("missing parameter: {name}")))
     }
 
@@ -177,6 +183,17 @@ impl<'a> Query<'a> {
         }
     }
 
+    /// The command that lists one page of a prefix.
+    pub fn page(&mut self, shape: Shape, name: &str) -> Result<HttpCommand, Response> {
+        let limit = self.number("limit", 1..=i64::MAX as u64)?.unwrap_or(1000).to_string();
+        let prefix = self.take("prefix").unwrap_or_default();
+        let mut command = HttpCommand::new(shape, &[name.as_bytes(), &prefix, limit.as_bytes()]);
+        if let Some(after) = self.take("after") {
+            command.push(&[b"AFTER", &after]);
+        }
+        Ok(command)
+    }
+
     /// A misspelled condition or TTL must not be ignored.
     fn finish(self) -> Result<(), Response> {
         let unknown = |name| {
@@ -189,7 +206,7 @@ impl<'a> Query<'a> {
     }
 }
 
-fn allow(request: &Request, methods: &'static str) -> Result<(), Response> {
+pub(super) fn allow(request: &Request, methods: &'static str) -> Result<(), Response> {
     match methods.split(',').any(|method| method.as_bytes().trim_ascii() == request.method()) {
         true => Ok(()),
         false => {
@@ -320,6 +337,18 @@ fn data_route<'a>(
             Err(Response::invalid("only /kv/{key} accepts If-Match or If-None-Match on a write"))
         }
     };
+    let under =
+        |root: &[u8]| path.strip_prefix(root).filter(|rest| matches!(rest, [] | [b'/', ..]));
+    let (leases, locks) = (under(b"/leases"), under(b"/locks"));
+    if let Some(rest) = leases.or(locks) {
+        if !matches!(request.method(), b"GET" | b"HEAD") {
+            unconditional()?;
+        }
+        return match leases {
+            Some(_) => coordination::leases(request, rest),
+            None => coordination::locks(request, rest, query),
+        };
+    }
     match path {
         b"/kv" => allow(request, READ).and_then(|()| list(query)),
         b"/batch" => allow(request, "POST")
@@ -378,14 +407,7 @@ fn data_route<'a>(
 }
 
 fn list(query: &mut Query<'_>) -> Result<HttpCommand, Response> {
-    let limit = query.number("limit", 1..=i64::MAX as u64)?.unwrap_or(1000).to_string();
-    let mut command = HttpCommand::new(
-        Shape::List,
-        &[b"KLIST", &query.take("prefix").unwrap_or_default(), limit.as_bytes()],
-    );
-    if let Some(after) = query.take("after") {
-        command.push(&[b"AFTER", &after]);
-    }
+    let mut command = query.page(Shape::List, "KLIST")?;
     if query.flag("keys_only")? {
         command.push(&[b"NOVALUES"]);
     }
@@ -398,6 +420,7 @@ struct Put {
     value: Option<String>,
     value_base64: Option<String>,
     ttl_ms: Option<f64>,
+    lease: Option<String>,
 }
 
 fn put(
@@ -412,6 +435,7 @@ fn put(
     }
     let mut command = HttpCommand::new(Shape::Put(key.to_vec()), &[b"SET", key]);
     let mut ttl_ms = query.number("ttl_ms", TTLS_MS)?;
+    let mut lease = query.take("lease");
     if query.flag("raw")? {
         command.push(&[&request.body]);
     } else {
@@ -421,9 +445,11 @@ fn put(
         }
         command.push(&[&json::bytes("value", body.value, body.value_base64)?]);
         ttl_ms = check_ttl(body.ttl_ms)?.or(ttl_ms);
+        lease = body.lease.map(String::into_bytes).or(lease);
     }
     command.push(&[b"REV"]);
     command.option("PX", ttl_ms);
+    command.option("LEASE", lease.map(|id| number("lease", &id, IDS)).transpose()?);
     if query.flag("keep_ttl")? && ttl_ms.is_none() {
         command.push(&[b"KEEPTTL"]);
     }
@@ -436,7 +462,7 @@ fn put(
     Ok(command)
 }
 
-fn delete(key: &[u8], check: Check) -> HttpCommand {
+pub(super) fn delete(key: &[u8], check: Check) -> HttpCommand {
     let mut command = HttpCommand::new(Shape::Delete(key.to_vec()), &[b"TXN"]);
     match check {
         Check::None => return HttpCommand::new(command.shape, &[b"DEL", key]),

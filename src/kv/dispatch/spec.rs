@@ -131,6 +131,8 @@ pub enum Trait {
     ChangesMembership,
     /// It reports on the users, so it waits until this node has applied their latest changes.
     ShowsUsers,
+    /// It reads keys, so it waits for a read index as a data command does.
+    ShowsKeys,
     /// It is answered without a login, although Redis's `no_auth` flag is not shown for it.
     NeedsNoLogin,
     /// It continues a connection from another node, so it waits until this node has caught up.

@@ -201,7 +201,7 @@ impl Store {
         deadline.map(|time| ClusterTime(self.unix_time(time)))
     }
 
-    pub(in crate::kv) fn command_set(&self) -> CommandSet {
+    pub(crate) fn command_set(&self) -> CommandSet {
         self.command_set
     }
 
@@ -515,6 +515,17 @@ impl Store {
         self.records
             .iter_from(&self.locate(start))
             .map_while(move |record| self.walk_step(database, record))
+    }
+
+    /// Like [`Store::walk_from`], for the keys that have `prefix` and follow `after`.
+    pub(crate) fn walk_prefix<'a>(
+        &'a self,
+        prefix: &'a [u8],
+        after: Option<&'a [u8]>,
+    ) -> impl Iterator<Item = (&'a [u8], Option<Item<'a>>)> {
+        self.walk_from(prefix.max(after.unwrap_or_default()))
+            .skip_while(move |(key, _)| Some(*key) == after)
+            .take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     /// The stored keys below `end` (all keys if `end` is empty), in descending order. An expired

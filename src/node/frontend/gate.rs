@@ -114,6 +114,8 @@ fn gate_unusual(
         (from > Some(backend.replica.store().committed_revision())).then_some(Reason::Freshness)
     } else if command.name == "kread" {
         Some(Reason::Freshness)
+    } else if command.has(Trait::ShowsKeys) {
+        (client.settings.read_mode != ReadMode::Stale).then_some(Reason::Safety)
     } else if command.has(Trait::Resumes) {
         // A replaying node serves stale reads, but a listener cannot resume before its cursor.
         let reads_stale =
@@ -172,6 +174,7 @@ fn leads_with_current_users(replica: &Replica) -> bool {
 /// does not change the membership or serve the log either.
 fn needs_current_state((command, args): CommandArgs<'_>) -> bool {
     command.is_data()
+        || command.has(Trait::ShowsKeys)
         || subscribes(command)
         || command.is_user_change(args)
         || command.has(Trait::ChangesMembership)

@@ -46,6 +46,8 @@ pub(crate) struct TtlCheck {
     reset_at: Option<Instant>,
     voided_at: Option<Instant>,
     holds: BTreeMap<&'static str, Vec<Hold>>,
+    /// The highest fencing token that a client has received.
+    pub highest_token: u64,
 }
 
 impl TtlCheck {
@@ -58,6 +60,7 @@ impl TtlCheck {
             reset_at: None,
             voided_at: None,
             holds: BTreeMap::new(),
+            highest_token: 0,
         }
     }
 
@@ -109,6 +112,11 @@ impl TtlCheck {
             (self.voided_at, self.bound) = (Some(now), None);
             self.holds.clear();
         }
+    }
+
+    /// Records that a client no longer relies on a lock.
+    pub fn releases(&mut self, lock: &'static str, token: &str) {
+        self.holds.entry(lock).or_default().retain(|hold| hold.token != token);
     }
 
     /// Records that a client learned at `now` that it holds a lock for `ttl_ms` from `sent` on.

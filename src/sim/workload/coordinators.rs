@@ -52,6 +52,11 @@ const SCRIPTS: &[&[&str]] = &[
     &["EVAL redis.call('SET','c:large',1);string.rep('x',2^40) 0"],
 ];
 
+/// The lock that the coordinators compete for.
+const LOCK: &str = "c:lock:nightly-invoices";
+/// A key that is only ever created on a lease.
+const LEADER: &str = "c:leader:order-scheduler";
+
 /// A write that the default user is allowed and forbidden in turn. No other client sends it.
 const RESTRICTED: &str = "PSETEX c:restricted 1000";
 
@@ -59,6 +64,7 @@ const RESTRICTED: &str = "PSETEX c:restricted 1000";
 pub(crate) fn configure(seed: u64, settings: &mut Settings) {
     if settings.visitors == FIRST {
         settings.visitors += COUNT;
+        settings.acquires = 1;
         if matches!(topic_of(seed), [Activity::Script]) && settings.turn_work == 0 {
             settings.turn_work = PART_TURN_WORK;
         }
@@ -133,6 +139,13 @@ enum Pending {
         token: String,
         ttl_ms: u64,
     },
+    /// `ACQUIRE` on a lease with this ID. `floor` is the highest token that was known before it.
+    Acquire {
+        id: u64,
+        ttl_ms: u64,
+        floor: u64,
+        is_held: bool,
+    },
     /// A lease's ID and TTL, and whether the lease and then its key were granted.
     Lease {
         id: u64,
@@ -172,6 +185,7 @@ pub(crate) struct Coordinator {
     topic: &'static [Activity],
     /// Whether the cluster of this run gets users.
     has_users: bool,
+    acquires: bool,
     /// Counts its users. It moves on to a new one when a change is in doubt.
     user: u64,
     values: u64,
@@ -194,6 +208,7 @@ impl Coordinator {
             // A node that has not loaded the users refuses MULTI, which the clients with
             // transactions do not expect.
             has_users: (needs_users || seed.is_multiple_of(4)) && settings.transactions == 0,
+            acquires: settings.acquires > 0,
             user: 0,
             values: 0,
             pending: Pending::Nothing,
@@ -261,6 +276,20 @@ impl Coordinator {
                 self.pending = lease;
                 return vec![format!("LEASE KEEPALIVE {id}")];
             }
+            Pending::Lease { is_held: true, .. }
+                if self.acquires && checkers.committed_store().command_set().keeps_leases() =>
+            {
+                return vec![format!("SET {LEADER} {token} XX KEEPTTL")];
+            }
+            // A holder renews its lock, releases it or lets it expire.
+            lock @ Pending::Acquire { id, is_held: true, .. } if small % 2 == 0 => {
+                self.pending = lock;
+                return vec![format!("LEASE KEEPALIVE {id}")];
+            }
+            Pending::Acquire { id, is_held: true, .. } if random.random_bool(0.8) => {
+                checkers.ttl.releases(LOCK, &id.to_string());
+                return vec![format!("LEASE REVOKE {id}")];
+            }
             _ => {}
         }
         let growth = GROWTH[random.random_range(0..GROWTH.len())];
@@ -271,8 +300,14 @@ impl Coordinator {
                 self.pending = Pending::Watch;
                 fill(&["WATCH K", "EXISTS K"][..random.random_range(1..=2)])
             }
+            Activity::Lock if self.acquires && small % 3 > 0 => {
+                let floor = checkers.ttl.highest_token;
+                self.pending = Pending::Acquire { id: unique, ttl_ms, floor, is_held: false };
+                let wait_s = small as f64 / 100.0;
+                vec![format!("ACQUIRE {LOCK} {token} {wait_s} PX {ttl_ms} LEASE {unique}")]
+            }
             Activity::Lock => {
-                let line = format!("SET c:lock:nightly-invoices {token} NX PX {ttl_ms}");
+                let line = format!("SET {LOCK} {token} NX PX {ttl_ms}");
                 self.pending = Pending::Lock { token, ttl_ms };
                 vec![line]
             }
@@ -285,7 +320,7 @@ impl Coordinator {
                 self.pending = Pending::Lease { id, ttl_ms, is_granted: false, is_held: false };
                 vec![
                     format!("LEASE GRANT {ttl_ms} {id}"),
-                    format!("SET c:leader:order-scheduler {token} NX LEASE {id}"),
+                    format!("SET {LEADER} {token} NX LEASE {id}"),
                 ]
             }
             Activity::Subscribe if !self.pushes.is_subscribed() => {
@@ -342,9 +377,25 @@ impl Coordinator {
             (_, "GETREV") if self.is_tracking && !is_error => {
                 self.pushes.cache(checkers, &line["GETREV ".len()..], revision_in(value))
             }
+            (_, "SET") if is_ok && line.ends_with("KEEPTTL") => {
+                let store = answer.written.expect("a write that succeeds is in the log");
+                let lease = store.leases().of_key(&store.locate(LEADER.as_bytes()));
+                assert!(lease.is_some(), "lease-kept: {line} has detached the key");
+            }
             (_, "PSETEX") if is_ok => check_permitted(answer),
             (Pending::Lock { token, ttl_ms }, "SET") if is_ok => {
-                checkers.ttl.holds(("c:lock:nightly-invoices", token), sent, *ttl_ms, now)
+                checkers.ttl.holds((LOCK, token), sent, *ttl_ms, now)
+            }
+            (Pending::Acquire { id, ttl_ms, floor, is_held }, name) => {
+                let granted = if let Value::Integer(number) = value { *number as u64 } else { 0 };
+                if name == "ACQUIRE" && granted > 0 {
+                    assert!(granted > *floor, "one-holder: token {granted} follows {floor}");
+                    checkers.ttl.highest_token = checkers.ttl.highest_token.max(granted);
+                }
+                *is_held = granted > 0;
+                if *is_held {
+                    checkers.ttl.holds((LOCK, &id.to_string()), sent, *ttl_ms, now);
+                }
             }
             (Pending::Lease { is_granted, is_held: false, .. }, "LEASE") => *is_granted = !is_error,
             (
@@ -353,12 +404,7 @@ impl Coordinator {
             ) => {
                 *is_held = is_ok || name == "LEASE" && matches!(value, Value::Integer(1..));
                 if *is_held {
-                    checkers.ttl.holds(
-                        ("c:leader:order-scheduler", &id.to_string()),
-                        sent,
-                        *ttl_ms,
-                        now,
-                    );
+                    checkers.ttl.holds((LEADER, &id.to_string()), sent, *ttl_ms, now);
                 }
             }
             (Pending::Password { user, password }, "ACL") if is_ok => {

@@ -150,14 +150,14 @@ def cluster(tmp_path_factory):
         for node in cluster.nodes:
             node.settings |= password_file(node, PASSWORD)
             node.credentials = [PASSWORD]
-        cluster.start().nodes[0].call("LEASE", "GRANT", 3_600_000, 1)
-        yield cluster
+        yield cluster.start()
 
 
 @pytest.fixture
 def follower(cluster):
     node = cluster.leader_first()[1]
     node.call("SET", "app:k", "mine")
+    node.pipeline(("LEASE", "GRANT", 3_600_000, 1))
     node.call("SET", "other", "theirs", "LEASE", 1)
     return node
 
@@ -355,13 +355,12 @@ def route_statuses(node, auth):
             if path.startswith("/stream/"):
                 # The other routes store a string at their key.
                 query["key"] = "stream"
+            if "/locks/" in path:
+                path = path.format(key="lock")
             body = operation.get("requestBody")
             example = body and body["content"]["application/json"]["example"]
-            yield (
-                method,
-                path,
-                status(node, method, path.format(key="1"), params=query, json=example, auth=auth),
-            )
+            target = path.format(key="1", id="1")
+            yield method, path, status(node, method, target, params=query, json=example, auth=auth)
 
 
 @pytest.mark.parametrize(
@@ -370,7 +369,7 @@ def route_statuses(node, auth):
         (None, "", 401, OPEN_ROUTES),
         (("app", "wrong"), "+@all ~*", 401, OPEN_ROUTES),
         (APP, "-@all ~*", 403, OPEN_ROUTES),
-        (APP, TENANT, 403, OPEN_ROUTES | REPORT_ROUTES | {"/scripts"}),
+        (APP, TENANT, 403, OPEN_ROUTES | REPORT_ROUTES | {"/scripts", "/leases"}),
         (APP, "+raft|report", 403, OPEN_ROUTES | REPORT_ROUTES),
     ],
     ids=["anonymous", "wrong password", "no commands", "other keys", "monitoring"],
@@ -384,7 +383,7 @@ def test_every_route_is_checked(follower, auth, rules, refusal, permitted):
 def test_every_route_serves_a_permitted_user(follower):
     user(follower, "+@all -@dangerous ~*")
     for method, path, code in route_statuses(follower, APP):
-        assert code in ({403} if path in DANGEROUS_ROUTES else {200, 404}), (method, path)
+        assert code in ({403} if path in DANGEROUS_ROUTES else {200, 404, 412}), (method, path)
     user(follower, "+slowlog|get +client|list +info ~*")
     for path in DANGEROUS_ROUTES:
         assert status(follower, "get", path, auth=APP) == 200, path

@@ -369,12 +369,13 @@ OWN_CATEGORIES = {
     "@write @stream @fast": "xackdel xcfgset xdelex xidmprecord xnack",
     "@write @string @slow": "msetex",
     "@write @string @slow @blocking": "acquire",
-    "@keyspace @read @slow": "kinfo klist krange lease|list",
+    "@keyspace @read @slow": "kinfo klist krange lease|list lockinfo locklist",
     "@keyspace @read @fast": "lease|ttl",
     "@keyspace @write @slow": "kdel lease|attach lease|revoke",
     "@keyspace @write @fast": "lease|grant lease|keepalive",
     "@keyspace @slow": "lease|help",
     "@read @slow": "kwatch kunwatch",
+    "@read @slow @blocking": "kread",
     "@write @slow @transaction": "txn",
     "@write @fast": "session|open session|close proxy|open proxy|release proxy|settle",
     "@fast @connection": """proxy|attach proxy|check proxy|remote proxy|resume proxy|rewatch proxy|status
@@ -420,6 +421,9 @@ OWN_COMMANDS = [
     Case("KINFO k", VALUES, "R"),
     Case("KLIST k 10", VALUES, "R"),
     Case("KLIST k 10 NOVALUES", NAMES, "R"),
+    Case("KREAD idle: 0", VALUES, "R"),
+    Case("LOCKINFO k", VALUES, "R"),
+    Case("LOCKLIST k 10", VALUES, "R"),
     Case("KRANGE k l", NAMES, "R"),
     Case("KRANGE '' '' VALUES", VALUES, "R"),
     Case("CAS k old new", SWAPS, "RW"),
@@ -562,6 +566,14 @@ ROUTES = [
     Case("DELETE /kv/k", CHANGES, "W", "del"),
     Case('DELETE /kv/k If-Match:"1"', CHANGES, "RW", "del"),
     Case("DELETE /kv/k If-Match:*", CHANGES, "RW", "del"),
+    Case('POST /leases {"ttl_ms":60000}', RENEWS, needs="lease|grant"),
+    Case("GET /leases/9", LEASES, needs="lease|ttl"),
+    Case("POST /leases/9/keepalive", RENEWS, needs="lease|keepalive"),
+    Case("DELETE /leases/9", CHANGES, needs="lease|revoke"),
+    Case("GET /locks?prefix=k", VALUES, "R", "locklist"),
+    Case("GET /locks/k", VALUES, "R", "lockinfo"),
+    Case('POST /locks/k {"owner":"o","lease":"9"}', SWAPS, "RW", "acquire lease|keepalive"),
+    Case("DELETE /locks/k?token=1", CHANGES, "RW", "del"),
     Case(batch(), NOTHING, needs=""),
     Case(batch({"type": "get"}), VALUES, "R", "get"),
     Case(batch({"type": "set", "value": "v"}), CHANGES, "W", "set"),
@@ -707,7 +719,7 @@ def is_served(connection, request, query=""):
             connection.close()
         else:
             response.read()
-    assert response.status in (200, 403, 404, 412), (request, response.status)
+    assert response.status in (200, 403, 404, 412, 423), (request, response.status)
     return response.status != 403
 
 
@@ -716,7 +728,7 @@ def test_every_route_is_classified(node):
         connection.request("GET", "/openapi.json")
         paths = json.load(connection.getresponse())["paths"]
     documented = {
-        (method.upper(), path.format(key="k"))
+        (method.upper(), path.format(key="k", id=9))
         for path, item in paths.items()
         for method in item.keys() - {"parameters"}
     }

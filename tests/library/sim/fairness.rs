@@ -326,6 +326,40 @@ fn every_end_of_a_lock_wakes_the_next_living_waiter() {
 }
 
 #[test]
+fn waiter_that_asks_again_after_a_timeout_keeps_its_place() {
+    for seed in 0..6 {
+        let mut line = Line::new(seed, LOCK);
+        let node = line.nodes[seed as usize % 3];
+        let first = line.client(node, "ACQUIRE lock patient 0.1 PX 600000");
+        let second = line.join(line.nodes[seed as usize / 3]);
+        line.cluster.run_for(3000 * MS);
+        assert_eq!(line.replies(first), [Value::Nil]);
+        line.send(first, "ACQUIRE lock patient 0 PX 600000");
+        assert_eq!([line.next(), line.next()], [first, second], "bounded-overtaking: seed {seed}");
+    }
+}
+
+#[test]
+fn every_node_reports_the_waiters_in_the_order_in_which_they_are_served() {
+    let mut line = Line::new(8, LOCK);
+    for _ in 0..9 {
+        let node = line.nodes[line.cluster.draw(3) as usize];
+        line.join(node);
+    }
+    let parts = |value: &Value| if let Value::Array(it) = value { it.clone() } else { vec![] };
+    let owner = |number: usize| Value::Bulk(format!("owner-{}", number + 1).into());
+    for holder in 0..8 {
+        assert_eq!(line.next(), holder);
+        for node in line.nodes.clone() {
+            let lock = parts(&line.cluster.call(node, "LOCKINFO lock"));
+            assert_eq!(lock[1..3], [owner(holder), Value::Integer(line.last_token)]);
+            let waiters = parts(&lock[5]).into_iter().map(|waiter| parts(&waiter).remove(0));
+            assert_eq!(Vec::from_iter(waiters), Vec::from_iter((holder + 1..9).map(owner)));
+        }
+    }
+}
+
+#[test]
 fn pop_on_the_name_of_a_lock_does_not_delay_the_lock() {
     let mut line = Line::new(7, LOCK);
     line.release();

@@ -6,6 +6,7 @@
 
 mod descendants;
 mod group;
+mod register;
 mod signals;
 mod terminal;
 pub mod watchdog;
@@ -28,7 +29,7 @@ use watchdog::Watchdog;
 
 const LOST: u8 = 123;
 const HELD: u8 = 124;
-const FAILED: u8 = 125;
+pub const FAILED: u8 = 125;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
@@ -67,28 +68,45 @@ fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
 }
 
 /// An exit code and its explanation.
-type Failure = (u8, String);
+pub type Failure = (u8, String);
 
 pub fn handles(command: &[Vec<u8>]) -> bool {
-    command.first().is_some_and(|name| name.eq_ignore_ascii_case(b"lock"))
+    let is = |name: &[u8]| command.first().is_some_and(|it| it.eq_ignore_ascii_case(name));
+    is(b"lock") || is(b"register")
 }
 
 pub fn run(options: Options, command: &[Vec<u8>]) -> ExitCode {
-    let arguments = Arguments::parse_from(command.iter().map(|arg| OsStr::from_bytes(arg)));
+    let words = command.iter().map(|arg| OsStr::from_bytes(arg));
     let signals = match Signals::install() {
         Ok(signals) => signals,
         Err(error) => return report((FAILED, format!("cannot handle signals: {error}"))).into(),
     };
-    let code = run_locked(options, &arguments, &signals).unwrap_or_else(report);
+    let code = match command[0].eq_ignore_ascii_case(b"lock") {
+        true => run_locked(options, &Arguments::parse_from(words), &signals),
+        false => register::run(options, &register::Arguments::parse_from(words), &signals),
+    };
+    let code = code.unwrap_or_else(report);
     if code != LOST {
         signals.repeat_interrupt(code);
     }
     ExitCode::from(code)
 }
 
-fn report((code, message): Failure) -> u8 {
+pub fn report((code, message): Failure) -> u8 {
     eprintln!("rkv-cli: {message}");
     code
+}
+
+pub fn cannot_run(program: &OsStr, error: &io::Error) -> Failure {
+    let code = if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE };
+    let hint =
+        if program.as_bytes().contains(&b' ') { "; a shell command needs `sh -c`" } else { "" };
+    (code, format!("cannot run {}: {error}{hint}", program.display()))
+}
+
+fn start_watchdog() -> Result<Watchdog, Failure> {
+    Watchdog::start()
+        .map_err(|error| (FAILED, format!("cannot start the watchdog process: {error}")))
 }
 
 fn run_locked(options: Options, arguments: &Arguments, signals: &Signals) -> Result<u8, Failure> {
@@ -96,8 +114,7 @@ fn run_locked(options: Options, arguments: &Arguments, signals: &Signals) -> Res
     if arguments.name.is_empty() {
         return Err((crate::Outcome::BadUsage as u8, "the lock's name is empty".to_owned()));
     }
-    let watchdog = Watchdog::start()
-        .map_err(|error| (FAILED, format!("cannot start the watchdog process: {error}")))?;
+    let watchdog = start_watchdog()?;
     let lock = acquire(options, arguments, signals);
     signals.set_forwarding(true);
     if let Some(code) = signals.exit_code() {
@@ -110,12 +127,8 @@ fn run_locked(options: Options, arguments: &Arguments, signals: &Signals) -> Res
     })?;
     let mut command = Command::new(program);
     command.args(&arguments.command[1..]).env("RAFTKV_LOCK_TOKEN", lock.token().to_string());
-    let group = Group::spawn(command, signals, &watchdog).map_err(|error| {
-        let code = if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE };
-        let hint =
-            if program.as_bytes().contains(&b' ') { "; a shell command needs `sh -c`" } else { "" };
-        (code, format!("cannot run {}: {error}{hint}", program.display()))
-    })?;
+    let group =
+        Group::spawn(command, signals, &watchdog).map_err(|error| cannot_run(program, &error))?;
 
     let (code, cause) = supervise(group, &lock, arguments.ttl);
     signals.set_forwarding(false);

@@ -72,15 +72,15 @@ fn kinfo(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(Reply::Array(std::mem::take(call.job.parts())))
 }
 
-struct Listing<'a> {
-    prefix: &'a [u8],
-    limit: usize,
-    after: Option<&'a [u8]>,
-    with_values: bool,
+pub(crate) struct Listing<'a> {
+    pub prefix: &'a [u8],
+    pub limit: usize,
+    pub after: Option<&'a [u8]>,
+    pub with_values: bool,
 }
 
 impl Listing<'_> {
-    fn parse(args: Args<'_>) -> Result<Listing<'_>, CommandError> {
+    pub fn parse(args: Args<'_>) -> Result<Listing<'_>, CommandError> {
         let limit = args
             .get(2)
             .and_then(parse_integer)
@@ -106,10 +106,7 @@ impl Listing<'_> {
 
 fn klist(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let Listing { prefix, limit, after, with_values } = Listing::parse(args)?;
-    let keys = call.store().walk_from(prefix.max(after.unwrap_or_default()));
-    let keys = keys
-        .skip_while(|(key, _)| Some(*key) == after)
-        .take_while(|(key, _)| key.starts_with(prefix));
+    let keys = call.store().walk_prefix(prefix, after);
     let (mut items, mut bytes, mut last, mut next) = (Vec::new(), 0, prefix, Reply::Nil);
     for (seen, (key, item)) in keys.enumerate() {
         if items.len() == limit || bytes > PAGE_BYTES || seen == limits::RANGE_DEAD_KEYS {

@@ -10,6 +10,7 @@ pub(crate) mod fence;
 pub mod general;
 pub mod introspection;
 pub mod latency;
+pub(crate) mod locks;
 pub mod membership;
 pub mod monitor;
 pub mod pubsub;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Handlers, NodeCall, client, now_or_later};
+use super::{Handlers, NodeCall, client, locks, now_or_later};
 use crate::kv::commands::server::clients::{self, Nodes};
 use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
@@ -41,6 +41,9 @@ pub fn answer_peer(
     args: Args<'_>,
     effects: &mut Vec<Effect>,
 ) -> Option<Reply> {
+    if args.get(0) == Some(locks::QUESTION) {
+        return Some(locks::own_waiters(waits, backend, args));
+    }
     run_here(waits, backend, now, None, args, effects)
 }
 

@@ -19,6 +19,7 @@ mod cluster;
 mod cluster_view;
 pub(super) mod config;
 mod connection;
+mod locks;
 mod proxy;
 pub(super) mod raft;
 pub(super) mod scripts;
@@ -50,13 +51,14 @@ type RunOnNode = fn(&mut NodeCall<'_>, Args<'_>) -> Outcome;
 /// The handlers of one file, by command name.
 type Handlers = &'static [(&'static str, RunOnNode)];
 
-const FILES: [Handlers; 11] = [
+const FILES: [Handlers; 12] = [
     acl::HANDLERS,
     client::HANDLERS,
     cluster::HANDLERS,
     cluster_view::HANDLERS,
     config::HANDLERS,
     connection::HANDLERS,
+    locks::HANDLERS,
     proxy::HANDLERS,
     raft::HANDLERS,
     server::HANDLERS,

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
+use super::lock_report::LockReport;
 use super::{Timer, Timers};
 use crate::kv::error::CommandError;
 use crate::limits;
@@ -36,7 +37,7 @@ const TOO_LARGE: &str =
     "ERR the request (at most 4 MiB) or one node's reply (16 MiB) is too large; ask for less";
 
 /// How the replies of several nodes become one.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum Merge {
     /// Lists of channels are united.
     Names,
@@ -48,6 +49,8 @@ pub enum Merge {
     Found,
     /// The lines of `CLIENT LIST` are joined.
     Lines,
+    /// The waiters of locks are joined, and complete this report.
+    Locks(Box<LockReport>),
 }
 
 /// A command that has been answered in part.
@@ -278,6 +281,9 @@ impl Tally {
                     .collect();
                 own.extend(names.into_iter().map(Reply::Bulk));
             }
+            (Reply::Array(own), Reply::Array(other)) if matches!(self.merge, Merge::Locks(_)) => {
+                own.extend(other)
+            }
             (own, other) => add_numbers(own, other),
         }
     }
@@ -292,6 +298,7 @@ impl Tally {
             (Some(error), ..) => error,
             (_, Merge::Found, Reply::Integer(0)) => CommandError::NoSuchClient.reply(),
             (_, Merge::Found, Reply::Integer(_)) => Reply::OK,
+            (_, Merge::Locks(report), Reply::Array(rows)) => report.finish(rows),
             (.., reply) => reply,
         }
     }

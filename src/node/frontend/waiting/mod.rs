@@ -21,6 +21,7 @@ pub mod barrier;
 mod blocking;
 mod cancel;
 pub mod census;
+pub mod lock_report;
 mod pause;
 pub mod progress;
 mod script_kill;

@@ -294,7 +294,7 @@ impl Waiters {
 
     /// Whether a waiter on any node has found `key` empty, so that an attempt by a new one could
     /// overtake it.
-    pub(super) fn is_contended(&self, key: &Key, kind: Option<Kind>, own: ServerId) -> bool {
+    pub fn is_contended(&self, key: &Key, kind: Option<Kind>, own: ServerId) -> bool {
         let queue = QueueId::of(kind, key, b"");
         self.order.ahead_of(queue, Arrival(u64::MAX), own).next().is_some()
             || self.queues.get(key).is_some_and(|waiters| {
@@ -302,6 +302,14 @@ impl Waiters {
                 let mut ends = waiters.next().into_iter().chain(waiters.next_back());
                 ends.any(|id| self.by_client[&id].is_blocked())
             })
+    }
+
+    /// The arrival and the owner of each client of this node that waits for the lock `key`, in order.
+    pub fn lock_waiters(&self, key: &Key) -> impl Iterator<Item = (Arrival, &[u8])> + use<'_> {
+        let class = (None, Some(QueueId::of(None, key, b"")));
+        let ids = self.queues.get(key).into_iter().flat_map(move |queue| queue.waiters(class));
+        let waiters = ids.map(|id| &self.by_client[&id]).filter(|it| !it.is_cancelled());
+        waiters.map(|it| (it.arrival, it.command.args().get(2).unwrap_or_default()))
     }
 
     /// Passes over the node that has not taken a queue's element in time.

@@ -1,0 +1,113 @@
+//! `LOCKINFO` and `LOCKLIST`: their declarations, and the part of their replies that the store has.
+//!
+//! A lock is an ordinary key, so these commands show every key that can be one. Its waiters are known
+//! only to their nodes, and `node/frontend/local/locks.rs` collects them.
+
+use crate::kv::commands::data::describe::Listing;
+use crate::kv::dispatch::prelude::*;
+use crate::kv::state::store::{Item, Store};
+use crate::limits;
+use crate::proto::kept_reply::stable_size;
+use crate::types::ClusterTime;
+
+const fn declare(name: &'static str, arity: i32) -> Spec {
+    Spec::new(name, arity, Node)
+        .with(&[Flags::READONLY, Flags::NOSCRIPT])
+        .marked(Trait::NotInTransactions)
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::ShowsKeys)
+}
+
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
+    declare("lockinfo", 2)
+        .keys(Keys::READS)
+        .doc(
+            "key",
+            "Get a lock's owner, token, remaining time and waiters",
+            "`[key, owner, token, remaining ms or -1, lease or nil, waiters]`, or nil if the key \
+             is not a lock. Each waiter is `[owner, node, ms waited]`, and the next holder is first.",
+        )
+        .complexity("O(N) where N is the number of waiters.")
+        .since("0.8.0")
+        .differs(
+            "Not in Redis. A key counts as a lock if it has a lease or a waiter, or is a string of \
+             at most 1,024 bytes with a time to live. The owner is the key's value, or nil if that \
+             is no such string. The waiters of a node that does not answer are left out.",
+        ),
+    declare("locklist", -3)
+        .check(|args| parse_list(args).map(drop))
+        .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read))
+        .doc(
+            "prefix limit [AFTER key]",
+            "Get a page of the locks and leased keys with a prefix",
+            "The locks as in LOCKINFO, and the key to continue after or nil. A page can be short \
+             or empty without being the last.",
+        )
+        .complexity("O(N) where N is the number of keys with the prefix and of their waiters.")
+        .own()
+        .since("0.8.0"),
+];
+
+/// A page examines at most this many keys, and has at most this many locks and about this size.
+const PAGE_KEYS: usize = 10_000;
+const PAGE_LOCKS: usize = 1000;
+const PAGE_BYTES: usize = 1024 * 1024;
+
+pub fn parse_list(args: Args<'_>) -> Result<Listing<'_>, CommandError> {
+    Some(Listing::parse(args)?).filter(|it| it.with_values).ok_or(CommandError::Syntax)
+}
+
+/// Finds locks in the store's selected database.
+pub struct Finder<'a, F> {
+    pub store: &'a Store,
+    pub now: ClusterTime,
+    /// Whether a client on any node waits for a key.
+    pub is_awaited: F,
+}
+
+impl<F: Fn(&[u8]) -> bool> Finder<'_, F> {
+    /// The fields of a lock without its waiters.
+    pub fn one(&self, key: &[u8]) -> Option<Vec<Reply>> {
+        self.describe(key, self.store.get(key)?)
+    }
+
+    /// The locks of a page, and the key to continue after.
+    pub fn page(
+        &self,
+        Listing { prefix, limit, after, .. }: Listing<'_>,
+    ) -> (Vec<Vec<Reply>>, Reply) {
+        let (mut locks, mut bytes, mut last) = (Vec::new(), 0, prefix);
+        for (seen, (key, item)) in self.store.walk_prefix(prefix, after).enumerate() {
+            if locks.len() == limit.min(PAGE_LOCKS) || bytes > PAGE_BYTES || seen == PAGE_KEYS {
+                return (locks, Reply::bulk(last));
+            }
+            last = key;
+            self.store.work().add(limits::LOOKUP_WORK);
+            let lock = item.and_then(|item| self.describe(key, item));
+            bytes += lock.iter().flatten().map(stable_size).sum::<usize>();
+            locks.extend(lock);
+        }
+        (locks, Reply::Nil)
+    }
+
+    fn describe(&self, key: &[u8], item: Item<'_>) -> Option<Vec<Reply>> {
+        let (store, now) = (self.store, self.now);
+        let id = store.leases().of_key(&store.locate(key));
+        let has_owner = item.value.len() <= limits::LOCK_OWNER_BYTES && store.root(key).is_none();
+        if id.is_none() && !(has_owner && item.deadline.is_some()) && !(self.is_awaited)(key) {
+            return None;
+        }
+        let lease = id.and_then(|id| store.leases().get(id, store.clock()));
+        let lease_ms = lease.map(|it| it.deadline.0.saturating_sub(now.0).min(it.ttl_ms));
+        let left_ms =
+            item.deadline.map(|it| it.0.saturating_sub(now.0)).into_iter().chain(lease_ms);
+        Some(vec![
+            Reply::bulk(key),
+            if has_owner { Reply::bulk(item.value) } else { Reply::Nil },
+            Reply::Integer(item.revision.signed()),
+            Reply::Integer(left_ms.min().map_or(-1, |ms| ms as i64)),
+            // JavaScript's libraries would round a large ID.
+            id.map_or(Reply::Nil, |id| Reply::Bulk(id.0.to_string().into())),
+        ])
+    }
+}

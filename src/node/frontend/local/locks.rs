@@ -1,0 +1,70 @@
+//! `LOCKINFO` and `LOCKLIST`, which add the waiters of all nodes to what the store has on a lock.
+//!
+//! The node reads the locks after a barrier, and then asks its peers for the waiters of those keys.
+//! The question is [`QUESTION`], a database and the keys. The answer has one row for each waiter.
+
+use super::{Handlers, NodeCall, now_or_later};
+use crate::kv::commands::server::locks::{Finder, parse_list};
+use crate::kv::dispatch::Outcome;
+use crate::node::backend::Backend;
+use crate::node::frontend::waiting::Waits;
+use crate::node::frontend::waiting::census::{self, Merge, Tally};
+use crate::node::frontend::waiting::lock_report::LockReport;
+use crate::proto::args::{Args, push_arg};
+use crate::proto::reply::Reply;
+
+pub const HANDLERS: Handlers = &[("lockinfo", report), ("locklist", report)];
+
+pub const QUESTION: &[u8] = b"lock waiters";
+
+fn report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    if let Err(why) = call.backend.check_following() {
+        return Ok(why.reply());
+    }
+    let (origin, replica) = (call.slot()?, &call.backend.replica);
+    let (database, store) = (origin.scope.database, replica.store());
+    let finder = Finder {
+        store,
+        now: replica.read_context(call.now, &call.data.rng).now,
+        is_awaited: |key: &[u8]| {
+            call.waits.blocking.is_contended(&(database, key.to_vec()), None, replica.id())
+        },
+    };
+    let listing = (args.len() > 2).then(|| parse_list(args)).transpose()?;
+    let (locks, next) = store.within(origin.scope, || match listing.map(|it| finder.page(it)) {
+        Some((locks, next)) => (locks, Some(next)),
+        None => (Vec::from_iter(finder.one(args.get(1).unwrap_or_default())), None),
+    });
+    let report = LockReport { locks, next, now: replica.raft().guess_cluster_time(call.now) };
+
+    let mut encoded = Vec::new();
+    let head = [QUESTION, &[database][..]];
+    let count = head.into_iter().chain(report.keys()).map(|it| push_arg(&mut encoded, it)).count();
+    let question = Args::new(count as u32, &encoded);
+    let tally = Tally {
+        reply: own_waiters(call.waits, call.backend, question),
+        awaited: if count > 2 { census::reachable_peers(call.backend) } else { Vec::new() },
+        merge: Merge::Locks(Box::new(report)),
+        if_silent: None,
+    };
+    let Waits { census, timers, .. } = &mut *call.waits;
+    now_or_later(census.begin(
+        timers,
+        call.backend,
+        call.now,
+        (origin, question),
+        tally,
+        call.effects,
+    ))
+}
+
+/// This node's answer to the question.
+pub fn own_waiters(waits: &Waits, backend: &Backend, question: Args<'_>) -> Reply {
+    let database = question.get(1).and_then(<[u8]>::first).copied().unwrap_or_default();
+    let mut rows = Vec::new();
+    for (position, key) in question.iter().skip(2).enumerate() {
+        let waiters = waits.blocking.lock_waiters(&(database, key.to_vec()));
+        rows.extend(waiters.map(|it| LockReport::row(position, backend.replica.id(), it)));
+    }
+    Reply::Array(rows)
+}
