@@ -15,7 +15,7 @@ use crate::types::Revision;
 fn next(
     history: &History,
     prefix: &[u8],
-    after: Revision,
+    (after, is_read): (Revision, bool),
 ) -> Option<Option<(Revision, Vec<Value>)>> {
     let mut position = history.after_revision(after)?;
     let next =
@@ -30,8 +30,8 @@ fn next(
         let value = if detail.is_large { history.large_value(&change) } else { Some(change.value) };
         let change = Change { value: value.expect("the reference keeps large values"), ..change };
         let mut words = notification_fields(prefix, &change);
-        if change.kind == ChangeKind::Set && detail.is_special {
-            // A collection's change is reported without a value.
+        if change.kind == ChangeKind::Set && (detail.is_special || detail.is_large && is_read) {
+            // A collection's change is reported without a value, and in `KREAD` a large string's too.
             words[2] = Value::Bulk(b"update".to_vec());
             words.truncate(5);
         }
@@ -61,7 +61,7 @@ impl Checkers {
     pub fn check_notification(
         &self,
         prefix: &[u8],
-        after: Revision,
+        (after, is_read): (Revision, bool),
         words: &[Value],
     ) -> Option<Revision> {
         let [_, _, Value::Bulk(event), Value::Integer(revision), ..] = words else {
@@ -69,7 +69,7 @@ impl Checkers {
         };
         let revision_seen = Revision(u64::try_from(*revision).expect("revisions are not negative"));
         let history = self.once.store().history();
-        let expected = next(history, prefix, after);
+        let expected = next(history, prefix, (after, is_read));
         match &event[..] {
             b"compacted" => {
                 assert!(
@@ -106,7 +106,7 @@ impl Checkers {
     pub fn is_caught_up(&self, prefix: &[u8], revision_seen: Option<Revision>) -> bool {
         let history = self.once.store().history();
         revision_seen.is_some_and(|revision_seen| {
-            next(history, prefix, revision_seen).is_some_and(|next| next.is_none())
+            next(history, prefix, (revision_seen, false)).is_some_and(|next| next.is_none())
         })
     }
 }

@@ -216,7 +216,8 @@ impl World {
             let head = [Value::Bulk(b"kwatch".into()), Value::Bulk(watcher.prefix.into())];
             let seen = watcher.revision_seen.expect("a read has no event that ends it");
             let event = [&head[..], fields].concat();
-            watcher.revision_seen = self.checkers.check_notification(watcher.prefix, seen, &event);
+            watcher.revision_seen =
+                self.checkers.check_notification(watcher.prefix, (seen, true), &event);
         }
         let stream = watcher.stream.expect("the reply has come on it");
         self.network.send(self.now, stream, 0, watcher.request());
@@ -256,7 +257,8 @@ impl World {
                 if self.checkers.distrusted.contains(&watcher.server) {
                     return;
                 }
-                let revision_seen = self.checkers.check_notification(prefix, revision_seen, &words);
+                let revision_seen =
+                    self.checkers.check_notification(prefix, (revision_seen, false), &words);
                 self.watchers[number].revision_seen = revision_seen;
                 if revision_seen.is_none() {
                     self.count_fault("watch-compacted");
