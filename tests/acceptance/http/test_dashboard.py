@@ -25,6 +25,11 @@ MANUAL_GIVE_UP = """
     window.setTimeout = (run, delayMs) =>
         delayMs === 4000 ? void (window.giveUp = run) : schedule(run, delayMs);
 """
+# The list of locks refreshes at once, not after 2 s.
+FAST_LOCK_REFRESH = """
+    const schedule = setTimeout;
+    window.setTimeout = (run, delayMs) => schedule(run, delayMs === 2000 ? 0 : delayMs);
+"""
 # Values, each with the encoding in which the editor opens it.
 AWKWARD_VALUES = {
     b"": "text",
@@ -63,16 +68,17 @@ def page(context):
     errors, console = [], []
     with context.new_page() as page:
         # The answers to the next questions. Any further question is accepted.
-        page.answers = []
+        page.answers, page.questions = [], []
         page.on("pageerror", lambda error: errors.append(error))
         page.on("console", lambda message: console.append(message.text))
-        page.on("dialog", lambda dialog: answer(dialog, page.answers))
+        page.on("dialog", lambda dialog: answer(dialog, page))
         yield page
     assert errors + [line for line in console if "Content Security Policy" in line] == []
 
 
-def answer(dialog, answers):
-    if not answers or answers.pop(0):
+def answer(dialog, page):
+    page.questions.append(dialog.message)
+    if not page.answers or page.answers.pop(0):
         dialog.accept()
     else:
         dialog.dismiss()
@@ -126,6 +132,35 @@ def intercept_write(page, handle):
 def lose_response(route):
     route.fetch()
     route.abort()
+
+
+def decline(page, action):
+    """Click a button, refuse what the page then asks, and return that question."""
+    page.answers.append(False)
+    with page.expect_event("dialog") as asked:
+        click(page, action)
+    return asked.value.message
+
+
+def list_locks(page, prefix=""):
+    page.fill("#locks-prefix", prefix)
+    click(page, "List locks")
+
+
+def expect_locks(page, *names):
+    expect(page.locator("#locks td:first-child")).to_have_text(list(names))
+
+
+def acquire(node, key, owner, lease=7):
+    return node.call("ACQUIRE", key, owner, 0, "PX", 6_000_000, "LEASE", lease)
+
+
+def join_queue(node, key, owner):
+    """Return a connection that waits for the lock."""
+    client = node.connect()
+    client.sendall(encode(("ACQUIRE", key, owner, 0, "PX", 6_000_000)))
+    wait_for("the waiter", lambda: owner in [it[0] for it in node.call("LOCKINFO", key)[-1]])
+    return client
 
 
 def log_in(page, password):
@@ -309,7 +344,7 @@ def test_collections_show_text_unaltered_and_mark_other_bytes(page, node):
         edit(page, key)
         cells = page.locator(selector)
         expect(cells).to_have_count(len(shown))
-        found = [(it.text_content(), it.locator(".bytes").all_text_contents()) for it in cells.all()]
+        found = [(it.text_content(), it.locator(".bytes").all_inner_texts()) for it in cells.all()]
         assert found == list(shown.values())
         click(page, "Close")
 
@@ -449,6 +484,196 @@ def test_large_revision_stays_exact(page, node):
     with page.expect_request(lambda request: request.method == "PUT") as put:
         click(page, "Save")
     assert put.value.headers["if-match"] == f'"{revision}"'
+
+
+@pytest.mark.slow
+def test_locks_show_their_holder_and_waiters_and_can_be_broken(page, trio):
+    first, second, third = trio
+    key, name, lease = b"lock:<b>/\xff?", r"lock:<b>/\xff?", 2**63 - 1
+    token = acquire(first, key, b"<img src=x>\xfe", lease)
+    first.pipeline(("HSET", "lock:hash", "field", 1), ("LEASE", "ATTACH", lease, "lock:hash"))
+    first.pipeline(("SET", "lock:plain", 1), ("SET", "other", 1, "EX", 6000))
+    page.set_viewport_size({"width": 360, "height": 740})
+    page.goto(first.url)
+    list_locks(page, "lock:*")
+    expect_locks(page, name, "lock:hash")
+    cells = page.locator("#locks tr:first-child td")
+    remaining, none = re.compile(r"1h \d+m"), "\N{EN DASH}"
+    expect(cells).to_have_text(
+        [name, r"<img src=x>\xfe", str(token), remaining, str(lease), none, "Break"]
+    )
+    with join_queue(third, key, b"<i>next"), join_queue(second, key, b"last\xff"):
+        expect(page.locator("#locks li")).to_have_text(
+            [
+                re.compile(rf"<i>nextnode {third.id}, for \d"),
+                re.compile(rf"last\\xffnode {second.id}, for \d"),
+            ]
+        )
+        assert page.locator("html").evaluate("root => root.scrollWidth") <= 360
+        assert "notices only at its next renewal" in decline(page, f"Break {name}")
+        assert first.call("GETREV", key)[1] == token
+        click(page, f"Break {name}")
+        expect(cells.nth(1)).to_have_text("<i>next")
+        expect(page.locator("#locks li")).to_have_count(1)
+    expect(page.locator("#locks-error")).to_be_hidden()
+
+
+@pytest.mark.slow
+def test_break_spares_a_later_holder_and_reports_failures(page, node):
+    def pass_on(route):
+        node.call("SET", "lock", "second", "EX", 6000)
+        route.continue_()
+
+    token = acquire(node, "lock", "first")
+    page.goto(node.url)
+    list_locks(page)
+    page.route(re.compile("/locks/"), pass_on, times=1)
+    click(page, "Break lock")
+    expect_text(page, "#locks-error", f"token {token} has already ended")
+    expect_text(page, "#locks", "second")
+    page.route(re.compile("/locks/"), lambda route: route.abort(), times=1)
+    click(page, "Break lock")
+    expect_text(page, "#locks-error", "may have been broken")
+    node.call("ACL", "SETUSER", "default", "resetkeys", "%R~*")
+    click(page, "Break lock")
+    expect_text(page, "#locks-error", "not broken. Access denied")
+    assert node.call("GET", "lock") == b"second"
+
+
+@pytest.mark.slow
+def test_large_token_stays_exact(page, node):
+    large = 2**53 + 1
+    waiters = [{"owner": "w", "node": large + 2, "waited_ms": 61_000}] * 12
+    lock = {"key": "k", "owner": '"token":1', "token": large, "lease": None, "waiters": waiters}
+    page.route(re.compile(r"/locks\?"), lambda route: route.fulfill(json={"items": [lock]}))
+    page.goto(node.url)
+    list_locks(page)
+    expect_text(page, "#locks", re.compile(f'"token":1{large}.*{large + 2}, for 1m 1sand 2 more'))
+    with page.expect_request(lambda request: request.method == "DELETE") as sent:
+        click(page, "Break k")
+    assert sent.value.url.endswith(f"&token={large}")
+
+
+@pytest.mark.slow
+def test_locks_that_no_path_can_name_are_guarded_and_can_be_broken(page, node):
+    keys = {"(empty key)": "", ".": ".", "..": ".."}
+    node.pipeline(("SELECT", 3), *(("SET", key, "owner", "EX", 6000) for key in keys.values()))
+    page.goto(f"{node.url}/#db=3")
+    page.select_option("#locks-database", "db 3")
+    list_locks(page)
+    expect_keys(page, *keys)
+    for index, name in enumerate(keys):
+        expect_locks(page, *list(keys)[index:])
+        edit(page, name)
+        assert "may be a lock" in decline(page, "Delete")
+        click(page, "Close")
+        click(page, f"Break {name}")
+        expect_keys(page, *list(keys)[index + 1 :])
+        assert "cannot check whether this key has changed" in page.questions[-1]
+    expect_text(page, "#locks-status", "No locks found")
+
+
+@pytest.mark.slow
+def test_long_search_for_locks_runs_only_on_request(page, node):
+    node.fill(25_000, b"v")
+    names = ["a", *(f"lock:{number:02}" for number in range(99))]
+    node.pipeline(*(("SET", name, "owner", "EX", 6000) for name in names))
+    requests = []
+    page.on("request", lambda request: "/locks?" in request.url and requests.append(request))
+    page.add_init_script(FAST_LOCK_REFRESH)
+    page.goto(node.url)
+    expect_text(page, "#page", "Page 1")
+    assert requests == []
+
+    page.route(re.compile("/locks.*&after="), lambda route: None)
+    list_locks(page)
+    expect_text(page, "#locks-status", "now at key:")
+    click(page, "Stop listing")
+    expect_text(page, "#locks-status", "incomplete")
+    expect_locks(page, "a")
+    page.unroute_all()
+    list_locks(page)
+    expect_text(page, "#locks-status", "does not update")
+    expect_locks(page, *names[:50])
+    requests.clear()
+    node.call("SET", "0", 1)
+    expect(page.locator("#keys button").first).to_have_text("0")
+    assert requests == []
+    click(page, "Next locks")
+    expect_locks(page, *names[50:])
+    expect(page.locator("#locks-next")).to_be_hidden()
+
+
+@pytest.mark.slow
+def test_editor_asks_before_it_ends_a_lock(page, node):
+    node.call("SET", "plain", 1)
+    page.goto(node.url)
+    edit(page, "plain")
+    submit(page)
+    assert page.questions == []
+
+    node.call("SET", "lock", "holder")
+    edit(page, "lock")
+    # The key becomes a lock while the editor is open.
+    with join_queue(node, "lock", b"waiter"):
+        before = node.call("GETREV", "lock")
+        page.fill("#value", "draft")
+        assert re.search("owner holder.*1 waiter.*new token, which ends it", decline(page, "Save"))
+        assert "Deleting a lock ends it" in decline(page, "Delete")
+        expect(page.locator("#value")).to_have_value("draft")
+        assert node.call("GETREV", "lock") == before
+        submit(page)
+        assert node.call("GET", "lock") == b"draft"
+
+
+@pytest.mark.slow
+def test_overwrite_asks_about_a_lock_that_was_taken_meanwhile(page, node):
+    def take_first(route):
+        node.call("DEL", "k")
+        acquire(node, "k", "holder")
+        route.continue_()
+
+    node.call("SET", "k", "first")
+    page.goto(node.url)
+    edit(page, "k")
+    page.fill("#value", "draft")
+    node.call("SET", "k", "second")
+    page.route(re.compile("/kv/"), take_first, times=1)
+    assert re.search("(?s)owner holder.*whatever it holds", decline(page, "Overwrite"))
+    assert node.call("GET", "k") == b"holder"
+
+
+@pytest.mark.slow
+def test_save_keeps_the_lease_whatever_happens_to_the_ttl(page, node):
+    lease = 2**63 - 1
+    acquire(node, "service", "first", lease)
+    page.goto(node.url)
+    for ttl, has_ttl in [("", False), ("3000", True), ("", True), ("0", False)]:
+        edit(page, "service")
+        page.fill("#value", f"ttl {ttl}")
+        page.fill("#ttl", ttl)
+        submit(page)
+        assert "keeps its lease" in page.questions.pop()
+        _, value, _, _, kept, _ = node.call("LOCKINFO", "service")
+        assert (value.decode(), int(kept)) == (f"ttl {ttl}", lease)
+        assert (node.call("TTL", "service") > 0) == has_ttl
+    node.call("LEASE", "REVOKE", lease)
+    expect_keys(page)
+
+
+@pytest.mark.slow
+def test_user_who_may_not_see_locks_is_warned_and_can_still_save(page, node):
+    acquire(node, "k", "holder")
+    node.call("ACL", "SETUSER", "default", "-lockinfo", "-locklist")
+    page.goto(node.url)
+    list_locks(page)
+    expect_text(page, "#locks-status", "Access denied")
+    edit(page, "k")
+    page.fill("#value", "saved")
+    submit(page)
+    assert "Cannot check whether k is a lock" in page.questions[0]
+    assert node.call("GET", "k") == b"saved"
+    assert node.call("LEASE", "REVOKE", 7) == 1
 
 
 @pytest.mark.slow

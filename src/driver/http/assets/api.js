@@ -15,6 +15,16 @@
 
 /** @typedef {{revision: string, items: Item[], next: Bytes | null}} Page */
 
+/**
+ * @typedef {object} Lock A key that can be a lock.
+ * @property {Bytes} key
+ * @property {Bytes | null} owner Null unless the value is a short string.
+ * @property {string} token
+ * @property {number | null} ttlMs
+ * @property {string | null} lease
+ * @property {{owner: Bytes, node: string, waitedMs: number}[]} waiters The next holder is first.
+ */
+
 export const DATABASES = 16;
 const REQUEST_TIMEOUT_MS = 15_000;
 const REPORT_TIMEOUT_MS = 2000;
@@ -42,6 +52,11 @@ export class ApiError extends Error {
   constructor(status, message) {
     super(message);
     this.status = status;
+  }
+
+  /** Whether a write that failed with this error may have been applied. */
+  get isInDoubt() {
+    return [0, 502, 504].includes(this.status);
   }
 
   /** @param {unknown} error */
@@ -191,8 +206,8 @@ async function request(path, options, timeoutMs = REQUEST_TIMEOUT_MS) {
 /** @param {Response} response */
 async function parse(response) {
   // Quote what may exceed 2^53. The pattern cannot match inside a value, where quotes are escaped.
-  const text = await response.text();
-  return JSON.parse(text.replace(/("(?:revision|commit_index|term|id|leader)":)(\d+)/g, '$1"$2"'));
+  const large = /("(?:revision|token|commit_index|term|id|leader|node)":)(\d+)/g;
+  return JSON.parse((await response.text()).replace(large, '$1"$2"'));
 }
 
 /**
@@ -303,6 +318,19 @@ const decodeItem = (item) => ({
   expiresAtMs: "ttl_ms" in item ? Date.now() + item.ttl_ms : null,
 });
 
+/** @type {(lock: any) => Lock} */
+const decodeLock = (lock) => ({
+  ...lock,
+  key: bytesField(lock, "key"),
+  owner: bytesField(lock, "owner"),
+  ttlMs: lock.ttl_ms ?? null,
+  waiters: lock.waiters.map((/** @type {any} */ waiter) => ({
+    owner: bytesField(waiter, "owner"),
+    node: waiter.node,
+    waitedMs: waiter.waited_ms,
+  })),
+});
+
 /**
  * Whether a path can name the key. Browsers resolve dot segments even if they are percent-encoded.
  * @param {Bytes} key
@@ -348,12 +376,13 @@ export class Database {
    * @param {string | null} revision The one that the key must have: "0" if it must not exist, or
    *   null for any.
    * @param {number | null} ttlMs Null keeps the TTL, and 0 removes it.
+   * @param {string} [lease] The key's lease, which a change of the TTL would otherwise remove.
    */
-  async put(key, value, revision, ttlMs) {
+  async put(key, value, revision, ttlMs, lease) {
     await request(`${this.#path(key)}&keep_ttl=${ttlMs === null}`, {
       method: "PUT",
       headers: revision === null ? {} : { "If-Match": `"${revision}"` },
-      body: JSON.stringify({ value_base64: btoa(value), ttl_ms: ttlMs || undefined }),
+      body: JSON.stringify({ value_base64: btoa(value), ttl_ms: ttlMs || undefined, lease }),
     });
   }
 
@@ -406,6 +435,41 @@ export class Database {
   }
 
   /**
+   * A page can be short or empty without being the last.
+   * @param {{prefix: Bytes, after?: Bytes, limit: number}} range
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<{items: Lock[], next: Bytes | null}>}
+   */
+  async locks({ prefix, after, limit }, signal) {
+    let path = `locks${this.#query}&limit=${limit}&prefix=${percentEncode(prefix)}`;
+    if (after !== undefined) path += `&after=${percentEncode(after)}`;
+    const page = await parse(await request(path, { signal }));
+    return { items: page.items.map(decodeLock), next: bytesField(page, "next") };
+  }
+
+  /**
+   * @param {Bytes} key
+   * @returns {Promise<Lock | null>} Null if the key cannot be a lock.
+   */
+  async lock(key) {
+    if (!isAddressable(key)) {
+      const [first] = (await this.locks({ prefix: key, limit: 1 })).items;
+      return first?.key === key ? first : null;
+    }
+    try {
+      return decodeLock(await parse(await request(this.#path(key, "locks"), {})));
+    } catch (error) {
+      if (ApiError.from(error).status === 404) return null;
+      throw error;
+    }
+  }
+
+  /** @param {Lock} lock */
+  async breakLock({ key, token }) {
+    await request(`${this.#path(key, "locks")}&token=${token}`, { method: "DELETE" });
+  }
+
+  /**
    * Returns at the first change after `revision`, or when the stream ends. Closing the watch
    * there keeps a busy cluster from streaming all its writes to the browser.
    * @param {Bytes} prefix
@@ -427,10 +491,10 @@ export class Database {
   }
 
   /** @param {Bytes} key */
-  #path(key) {
+  #path(key, route = "kv") {
     if (!isAddressable(key)) {
       throw new ApiError(400, `A URL cannot name the key "${key}". Change it with rkv-cli.`);
     }
-    return `kv/${percentEncode(key)}${this.#query}`;
+    return `${route}/${percentEncode(key)}${this.#query}`;
   }
 }

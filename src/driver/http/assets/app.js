@@ -17,6 +17,7 @@ import { otherAddresses, startCluster } from "./cluster.js";
 import { byId, setText } from "./dom.js";
 import { startKeys } from "./keys.js";
 import { startLoad } from "./load.js";
+import { startLocks } from "./locks.js";
 import { startMemory } from "./memory.js";
 
 const LOGOUT_FRAGMENT = "#logout";
@@ -42,6 +43,7 @@ function show(view) {
   startLoad(panels.signal);
   startKeys(panels.signal);
   startMemory(panels.signal);
+  startLocks(panels.signal);
 }
 
 /**

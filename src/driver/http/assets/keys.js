@@ -4,6 +4,9 @@
 // A failed response does not show what happened: it may have been lost, and a browser may resend a
 // request by itself, whose condition then fails because of the first copy. The editor therefore
 // reads the key, and reports a conflict only if the key does not hold the result of its own write.
+//
+// A lock's token is its key's revision, so any write ends the lock. Before each write to an
+// existing key, the editor asks the server whether that key can be a lock, and if so asks the user.
 
 import {
   ApiError,
@@ -33,6 +36,11 @@ import { StreamView } from "./stream.js";
 
 /** @typedef {import("./api.js").Bytes} Bytes */
 /** @typedef {import("./api.js").Item} Item */
+/** @typedef {import("./api.js").Lock} Lock */
+
+export const HOLDER_NOTICE =
+  "The holder notices only at its next renewal, and may keep working until then.";
+export const UNCHECKED_NOTICE = "The dashboard cannot check whether this key has changed.";
 
 const PAGE_KEYS = 50;
 const REFRESH_MS = 250;
@@ -203,6 +211,22 @@ function isResultOf(item, { value, ttlMs, startMs }) {
   if (ttlMs === 0 || item.expiresAtMs === null) return ttlMs === 0 && item.expiresAtMs === null;
   const appliedMs = item.expiresAtMs - ttlMs;
   return startMs - DEADLINE_SLACK_MS <= appliedMs && appliedMs <= Date.now() + DEADLINE_SLACK_MS;
+}
+
+/**
+ * Explains what a write does to a key that may be a lock.
+ * @param {Write} write
+ * @param {Lock | ApiError} lock Or the reason why the server did not report it.
+ */
+function lockWarning({ key, value, ttlMs }, lock) {
+  const cause = value === null ? "Deleting a lock" : "Saving gives a lock a new token, which";
+  const effect = `${cause} ends it. ${HOLDER_NOTICE}`;
+  if (lock instanceof ApiError) {
+    const lease = ttlMs === null ? "" : " Changing the TTL now also removes any lease.";
+    return `Cannot check whether ${label(key)} is a lock. ${lock.message}\n\n${effect}${lease}`;
+  }
+  const lease = value !== null && lock.lease ? " The key keeps its lease." : "";
+  return `${label(key)} may be a lock (${describeLock(lock)}). ${effect}${lease}`;
 }
 
 class Editor {
@@ -377,10 +401,9 @@ class Editor {
     if (!this.#item) return;
     const { key, revision } = this.#item;
     const isChecked = isAddressable(key);
-    const caveat = isChecked ? "" : " The dashboard cannot check whether this key has changed.";
-    if (!confirm(`Delete ${label(key)}?${caveat}`)) return;
+    const question = `Delete ${label(key)}?${isChecked ? "" : ` ${UNCHECKED_NOTICE}`}`;
     const write = { key, value: null, ttlMs: null, edits: this.#edits, startMs: Date.now() };
-    this.#write(write, isChecked ? revision : null, "Delete");
+    this.#write(write, isChecked ? revision : null, "Delete", question);
   }
 
   /**
@@ -388,13 +411,26 @@ class Editor {
    * @param {string | null} revision As in `Database.put`.
    * @param {string | null} verb Offers to repeat the write without a condition after a conflict,
    *   because no revision of a key that changes often stays current for long enough.
+   * @param {string} [question] What to ask first, even if the key is not a lock.
    */
-  async #write(write, revision, verb) {
+  async #write(write, revision, verb, question) {
     const { key, value, ttlMs } = write;
     const [database, generation] = [this.#database, ++this.#generation];
     this.#fields.disabled = true;
+    const lock = revision === "0" ? null : await database.lock(key).catch(ApiError.from);
+    if (generation !== this.#generation) return;
+    const text = lock ? `${lockWarning(write, lock)}\n\n${question ?? "Save anyway?"}` : question;
+    if (text && !confirm(text)) {
+      this.#fields.disabled = false;
+      return;
+    }
+    // Without a condition, the key may have another lease by now, and `keep_ttl` keeps that one.
+    const isKept = revision === null && ttlMs === null;
+    const lease = isKept || lock instanceof ApiError ? undefined : (lock?.lease ?? undefined);
     const sent =
-      value === null ? database.delete(key, revision) : database.put(key, value, revision, ttlMs);
+      value === null
+        ? database.delete(key, revision)
+        : database.put(key, value, revision, ttlMs, lease);
     const error = await sent.catch(ApiError.from);
     const item = error?.status === 412 ? await database.get(key).catch(() => undefined) : undefined;
     if (generation !== this.#generation) return;
@@ -408,9 +444,9 @@ class Editor {
     if (item !== undefined) {
       this.#follow(item);
       if (!verb || !item || !this.#dialog.open || (value !== null && item.value === null)) return;
-      const question = `${label(key)} has changed in the meantime. ${verb} it whatever it holds?`;
-      if (confirm(question)) this.#write(write, null, null);
-    } else if ([0, 412, 502, 504].includes(error.status)) {
+      const retry = `${label(key)} has changed in the meantime. ${verb} it whatever it holds?`;
+      this.#write(write, null, null, retry);
+    } else if (error.isInDoubt || error.status === 412) {
       this.#inDoubt.push(write);
       setText("editor-error", `The write may have been applied. ${error.message}`);
     } else {
@@ -733,6 +769,13 @@ function startCounts(signal) {
 export function label(key) {
   const text = escapeBytes(key) || "(empty key)";
   return text.length > LABEL_CHARS ? `${text.slice(0, LABEL_CHARS)}…` : text;
+}
+
+/** @param {Lock} lock */
+export function describeLock({ owner, token, lease, waiters }) {
+  const queue = waiters.length && formatCount(waiters.length, "waiter");
+  const facts = [owner && `owner ${label(owner)}`, `token ${token}`, lease && `lease ${lease}`];
+  return [...facts, queue].filter(Boolean).join(", ");
 }
 
 /** @param {Item} item */
