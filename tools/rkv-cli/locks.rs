@@ -31,11 +31,15 @@ enum Arguments {
 }
 
 pub fn handles(command: &[Vec<u8>]) -> bool {
-    command.first().is_some_and(|name| name == b"locks" || name == b"unlock")
+    command
+        .first()
+        .is_some_and(|name| matches!(&name.to_ascii_lowercase()[..], b"locks" | b"unlock"))
 }
 
 pub fn run(client: &mut Client, command: &[Vec<u8>], output: OutputFormat) -> io::Result<Outcome> {
-    match Arguments::parse_from(command.iter().map(|arg| OsStr::from_bytes(arg))) {
+    let name = command[0].to_ascii_lowercase();
+    let words = [&name].into_iter().chain(&command[1..]);
+    match Arguments::parse_from(words.map(|arg| OsStr::from_bytes(arg))) {
         Arguments::Locks { prefix } => list(client, prefix.unwrap_or_default().as_bytes(), output),
         Arguments::Unlock { name, token } => unlock(client, name.as_bytes(), token),
     }
@@ -43,6 +47,9 @@ pub fn run(client: &mut Client, command: &[Vec<u8>], output: OutputFormat) -> io
 }
 
 fn list(client: &mut Client, prefix: &[u8], output: OutputFormat) -> io::Result<()> {
+    if prefix.ends_with(b"*") {
+        eprintln!("rkv-cli: the prefix is not a pattern, so its * stands only for itself");
+    }
     let mut command = [b"LOCKLIST", prefix, b"1000"].map(<[u8]>::to_vec).to_vec();
     loop {
         let page = client.command(&command).map_err(io::Error::other)?;

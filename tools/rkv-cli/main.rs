@@ -24,7 +24,6 @@ mod latency;
 mod lock;
 mod locks;
 mod migrate;
-mod on_change;
 mod paint;
 mod pipe;
 mod prompt;
@@ -41,7 +40,7 @@ mod watch;
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, IsTerminal, Read as _, Write};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt};
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -491,10 +490,13 @@ fn parse_and_run() -> ExitCode {
     if let Some(prefix) = &arguments.watch
         && !command.is_empty()
     {
-        if is_verbatim && arguments.from.is_none() {
-            return on_change::run(options, prefix.as_bytes(), &command, arguments.count);
+        if is_verbatim && arguments.from.is_none() && arguments.number.is_none() {
+            return lock::watch(options, prefix, &command, arguments.count);
         }
-        eprintln!("rkv-cli: --watch takes a program only after --, and without --from; see --help");
+        eprintln!(
+            "rkv-cli: --watch takes a program only after --, and then neither --from nor -n; \
+             use --db or --count"
+        );
         return ExitCode::from(Outcome::BadUsage as u8);
     }
     let has_mode = arguments.stat || arguments.bigkeys || arguments.scan || arguments.pipe;
@@ -511,8 +513,9 @@ fn parse_and_run() -> ExitCode {
         eprintln!("rkv-cli: --count needs --watch, --stat or --latency");
         return ExitCode::from(Outcome::BadUsage as u8);
     }
-    let has_own_flags =
-        migrate::handles(&command) || backup::handles(&command) || lock::handles(&command);
+    let has_own_flags = [migrate::handles, backup::handles, lock::handles, locks::handles]
+        .iter()
+        .any(|handles| handles(&command));
     if !has_own_flags
         && !is_verbatim
         && let Err(problem) = shorthand::refuse_flags(&Arguments::command(), &mut command)

@@ -30,7 +30,10 @@ impl Spec {
                 "@keyspace",
                 is_generic && !self.has(Trait::HyperLogLog) || has(Flags::CATEGORY_KEYSPACE),
             ),
-            ("@read", reads && self.group != Group::Scripting || is_watch),
+            (
+                "@read",
+                reads && self.group != Group::Scripting || is_watch || self.has(Trait::ShowsKeys),
+            ),
             ("@write", writes && !is_stateless || has(Flags::CATEGORY_WRITE)),
             ("@set", is_of(Kind::Set) || self.has(Trait::Sorts)),
             (

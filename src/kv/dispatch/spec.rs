@@ -131,7 +131,7 @@ pub enum Trait {
     ChangesMembership,
     /// It reports on the users, so it waits until this node has applied their latest changes.
     ShowsUsers,
-    /// It reads keys, so it waits for a read index as a data command does.
+    /// It reads keys, so it is in `@read`, and needs a read index as a data command does.
     ShowsKeys,
     /// It is answered without a login, although Redis's `no_auth` flag is not shown for it.
     NeedsNoLogin,

@@ -112,8 +112,6 @@ fn gate_unusual(
         // A revision that a current node has not reached is from another cluster.
         let from = watches::parse(args).ok().and_then(|watch| watch.from);
         (from > Some(backend.replica.store().committed_revision())).then_some(Reason::Freshness)
-    } else if command.name == "kread" {
-        Some(Reason::Freshness)
     } else if command.has(Trait::ShowsKeys) {
         (client.settings.read_mode != ReadMode::Stale).then_some(Reason::Safety)
     } else if command.has(Trait::Resumes) {

@@ -101,6 +101,7 @@ def test_cli_breaks_only_the_lock_that_it_has_shown(node):
         assert holder.startswith(f'"lock:a" owner="first\\n" token={token} ttl_ms=')
         assert waiter.startswith(f'  waiter owner="second" node={node.id} waited_ms=')
         assert cli(node, "unlock", "lock:a").returncode == 2
+        assert "stop that process first" in cli(node, "UNLOCK", "--help").stdout
         assert cli(node, "unlock", "lock:a", token).returncode == 0
         assert client.read() > token
     again = cli(node, "unlock", "lock:a", token)

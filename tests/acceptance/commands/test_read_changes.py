@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import redis
 from client_proxy import Proxy
-from harness import HOST, KIB, MIB, NODE_ENV, TIMEOUT_S, ReplyError, encode, wait_for
+from harness import HOST, KIB, MIB, NODE_ENV, TIMEOUT_S, ReplyError, encode, paused, wait_for
 
 on_each_route = pytest.mark.parametrize("route", ["node", "proxy"])
 
@@ -139,6 +139,17 @@ def test_read_needs_permission_for_the_whole_prefix_while_it_waits(node):
 def test_invalid_arguments_are_refused(shared_node, arguments):
     with pytest.raises(ReplyError, match=r"^ERR"):
         shared_node.call("KREAD", "c:", *arguments.split())
+
+
+def test_node_without_a_quorum_does_not_report_that_nothing_has_changed(new_cluster):
+    *others, node = new_cluster(3).start().leader_first()
+    revision, client = current_revision(node), block(node, "c:")
+    wait_for_blocked(node)
+    with paused(others):
+        with pytest.raises(ConnectionError):
+            client.read()
+        with pytest.raises(ReplyError, match="^(LOADING|CLUSTERDOWN)"):
+            node.call("KREAD", "c:", revision, "BLOCK", 10)
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import requests
-from harness import HOST, TIMEOUT_S, wait_for
+from harness import HOST, TIMEOUT_S, paused, wait_for
 
 
 def call(node, method, path, **body):
@@ -85,6 +85,19 @@ def test_client_that_has_gone_leaves_the_queue(node, closes_at_once):
         client.shutdown(socket.SHUT_WR)
         assert client.recv(1000).startswith(b"HTTP/1.1 423")
     assert waiters(node) == []
+
+
+@pytest.mark.parametrize("event", ["stop", "no quorum"])
+def test_waiter_is_sent_to_another_node(new_cluster, event):
+    *others, node = new_cluster(3).start().leader_first()
+    node.call("SET", "jobs/report", "holder", "PX", 600_000)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(acquire, node, "waiter", grant(node), wait_ms=600_000)
+        wait_for("the waiter", lambda: node.info()["blocked_clients"])
+        if event == "stop":
+            node.stop()
+        with paused(others):
+            assert waiting.result()[0] == 503
 
 
 def test_mistakes_are_refused(node):

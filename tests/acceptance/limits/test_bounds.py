@@ -314,7 +314,7 @@ CONSTANT_SIZE = """
     proxy|open proxy|release proxy|settle
 """
 # The size of their replies has a fixed limit.
-FIXED_LIMIT = "lease|list lease|ttl"
+FIXED_LIMIT = "lease|list lease|ttl lockinfo"
 # They run other commands, as in FORMS.
 WRAPPERS = "eval eval_ro evalsha evalsha_ro txn"
 

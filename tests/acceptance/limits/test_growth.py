@@ -348,7 +348,8 @@ EXEMPT = {
     "the argument is a value and bounds nothing": """xcfgset xclaim xgroup|create xgroup|setid xnack
         xsetid xsetpending zinter zinterstore zunion zunionstore""",
     "they do not read the data set": "acl|log client|pause client|unblock slowlog|get",
-    "they only wait, and are tested below": "acquire wait waitaof",
+    "they only wait, and are tested below": "acquire kread wait waitaof",
+    "a page examines at most 10,000 keys, however few of them are locks": "locklist",
 }
 
 
@@ -394,6 +395,7 @@ WAITERS = {
         "XREADGROUP GROUP empty c{i} COUNT 5 BLOCK {timeout} CLAIM 1 STREAMS pending >",
     ],
     "locks": ["ACQUIRE lock c{i} {timeout} PX 30000", "ACQUIRE lock c {timeout} PX 30000 LEASE 1{i}"],
+    "changes": ["KREAD idle:{i} {revision} BLOCK {timeout}", "KREAD idle: {revision} BLOCK 0"],
     # With a timeout of 0, a follower replies at once.
     "replicas": ["WAIT 9 600000", "WAITAOF 1 9 600000"],
 }
@@ -449,13 +451,13 @@ def blocked(nodes, requests):
         return sum(node.info()["blocked_clients"] for node in nodes)
 
     wait_for("earlier clients to leave", lambda: count() == 0)
+    revision = nodes[0].call("KRANGE", "a", "a")[0]
     with ExitStack() as stack:
         for request in requests:
             for i in range(CLIENTS):
                 connection = stack.enter_context(nodes[i % 2].connect())
-                connection.sendall(
-                    encode(request.format(i=i, timeout=i // 2 % 2 * 900_000).split())
-                )
+                line = request.format(i=i, revision=revision, timeout=i // 2 % 2 * 900_000)
+                connection.sendall(encode(line.split()))
         wait_for("the clients to block", lambda: count() == CLIENTS * len(requests))
         yield
         assert count() == CLIENTS * len(requests), "a client stopped waiting"

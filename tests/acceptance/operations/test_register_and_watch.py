@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 from harness import BIN, TIMEOUT_S, paused, wait_for
+from terminals import is_running
 
 KEY = "service:web:1"
 SERVE = ["--", "sh", "-c", "read -r line; exit 7"]
@@ -95,6 +96,15 @@ def test_changes_during_a_run_cause_one_further_run(node, start, tmp_path):
     assert runs() == ["first", "100", "last"]
 
 
+@pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGKILL])
+def test_run_does_not_outlive_the_watch(node, start, tmp_path, end):
+    process = start(node, "--watch", "config:", "--", "sh", "-c", "echo $$ >pid; read -r line")
+    pid = int(wait_for("the run", lambda: (tmp_path / "pid").read_text()))
+    process.send_signal(end)
+    assert process.wait(TIMEOUT_S) != 0
+    wait_for("the end of the run", lambda: not is_running(pid))
+
+
 def test_registration_and_watch_survive_the_loss_of_their_node(new_cluster, start, tmp_path):
     cluster = new_cluster(3).start()
     leader, survivor, _ = cluster.leader_first()
@@ -126,6 +136,7 @@ def test_watch_continues_in_a_cluster_that_has_been_wiped(new_node, start, tmp_p
 
 def test_watch_runs_a_program_only_after_the_separator(node, start, tmp_path):
     assert finish(start(node, "--watch", "config:", "touch", "ran")) == 2
+    assert finish(start(node, "-n", "1", "--watch", "config:", "--", "touch", "ran")) == 2
     assert not (tmp_path / "ran").exists()
     assert finish(start(node, "--watch", "config:", "--count", "1", "--", "touch", "ran")) == 0
     assert (tmp_path / "ran").exists()

@@ -3,9 +3,12 @@
 //! The client's guard renews the lock on its own thread. This thread only watches the time that is
 //! left. It uses no connection and prints nothing while the command runs, so neither a hung node
 //! nor a full pipe can keep it from ending the command.
+//!
+//! [`register`] and [`on_change`] run their commands with the same handling of signals.
 
 mod descendants;
 mod group;
+mod on_change;
 mod register;
 mod signals;
 mod terminal;
@@ -29,9 +32,12 @@ use watchdog::Watchdog;
 
 const LOST: u8 = 123;
 const HELD: u8 = 124;
-pub const FAILED: u8 = 125;
+const FAILED: u8 = 125;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
+
+/// How long a signal leaves this process to give up its lease.
+const RELEASE_TIME: Duration = Duration::from_secs(3);
 
 const AFTER_HELP: &str = "\
 The command gets the fencing token in RAFTKV_LOCK_TOKEN. If the lock cannot be renewed, the
@@ -68,36 +74,51 @@ fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
 }
 
 /// An exit code and its explanation.
-pub type Failure = (u8, String);
+type Failure = (u8, String);
 
 pub fn handles(command: &[Vec<u8>]) -> bool {
     let is = |name: &[u8]| command.first().is_some_and(|it| it.eq_ignore_ascii_case(name));
     is(b"lock") || is(b"register")
 }
 
+/// `lock` and `register`.
 pub fn run(options: Options, command: &[Vec<u8>]) -> ExitCode {
     let words = command.iter().map(|arg| OsStr::from_bytes(arg));
-    let signals = match Signals::install() {
+    with_signals(RELEASE_TIME, |signals| match command[0].eq_ignore_ascii_case(b"lock") {
+        true => run_locked(options, &Arguments::parse_from(words), signals),
+        false => register::run(options, &register::Arguments::parse_from(words), signals),
+    })
+}
+
+/// `--watch PREFIX -- COMMAND`
+pub fn watch(options: Options, prefix: &OsStr, command: &[Vec<u8>], runs: Option<u64>) -> ExitCode {
+    let command: Vec<_> = command.iter().map(|arg| OsStr::from_bytes(arg).to_owned()).collect();
+    with_signals(Duration::ZERO, |signals| {
+        on_change::run(options, (prefix.as_bytes(), &command, runs), signals)
+    })
+}
+
+fn with_signals(
+    release_time: Duration,
+    act: impl FnOnce(&Signals) -> Result<u8, Failure>,
+) -> ExitCode {
+    let signals = match Signals::install(release_time) {
         Ok(signals) => signals,
         Err(error) => return report((FAILED, format!("cannot handle signals: {error}"))).into(),
     };
-    let code = match command[0].eq_ignore_ascii_case(b"lock") {
-        true => run_locked(options, &Arguments::parse_from(words), &signals),
-        false => register::run(options, &register::Arguments::parse_from(words), &signals),
-    };
-    let code = code.unwrap_or_else(report);
+    let code = act(&signals).unwrap_or_else(report);
     if code != LOST {
         signals.repeat_interrupt(code);
     }
     ExitCode::from(code)
 }
 
-pub fn report((code, message): Failure) -> u8 {
+fn report((code, message): Failure) -> u8 {
     eprintln!("rkv-cli: {message}");
     code
 }
 
-pub fn cannot_run(program: &OsStr, error: &io::Error) -> Failure {
+fn cannot_run(program: &OsStr, error: &io::Error) -> Failure {
     let code = if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE };
     let hint =
         if program.as_bytes().contains(&b' ') { "; a shell command needs `sh -c`" } else { "" };
@@ -107,6 +128,21 @@ pub fn cannot_run(program: &OsStr, error: &io::Error) -> Failure {
 fn start_watchdog() -> Result<Watchdog, Failure> {
     Watchdog::start()
         .map_err(|error| (FAILED, format!("cannot start the watchdog process: {error}")))
+}
+
+/// Runs a command that needs no lock, forwards signals to it, and returns its exit code.
+fn run_to_end(words: &[OsString], signals: &Signals, watchdog: &Watchdog) -> Result<u8, Failure> {
+    signals.set_forwarding(true);
+    let run = || {
+        let mut command = Command::new(&words[0]);
+        command.args(&words[1..]);
+        let mut group = Group::spawn(command, signals, watchdog)
+            .map_err(|error| cannot_run(&words[0], &error))?;
+        Ok(group.wait_while(Duration::from_millis(100), || true).unwrap_or(FAILED))
+    };
+    let code = signals.exit_code().map_or_else(run, Ok);
+    signals.set_forwarding(false);
+    code
 }
 
 fn run_locked(options: Options, arguments: &Arguments, signals: &Signals) -> Result<u8, Failure> {

@@ -4,7 +4,6 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
-use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -12,9 +11,8 @@ use std::time::Duration;
 use clap::Parser;
 use raftkv::client::{Client, ClientError, Lease, Options};
 
-use super::group::Group;
 use super::signals::Signals;
-use super::{FAILED, Failure, cannot_run, parse_ttl, start_watchdog};
+use super::{FAILED, Failure, parse_ttl, run_to_end, start_watchdog};
 use crate::connect::connector;
 
 const AFTER_HELP: &str = "\
@@ -87,7 +85,7 @@ impl<'a> Entry<'a> {
 }
 
 pub fn run(mut options: Options, arguments: &Arguments, signals: &Signals) -> Result<u8, Failure> {
-    let (key, program) = (arguments.key.display(), &arguments.command[0]);
+    let key = arguments.key.display();
     if arguments.key.is_empty() {
         return Err((crate::Outcome::BadUsage as u8, "the key is empty".to_owned()));
     }
@@ -101,18 +99,6 @@ pub fn run(mut options: Options, arguments: &Arguments, signals: &Signals) -> Re
     thread::scope(|scope| {
         let (_keeps_running, stop) = mpsc::channel();
         scope.spawn(move || entry.keep(&stop));
-        signals.set_forwarding(true);
-        let code = signals.exit_code().map_or_else(
-            || {
-                let mut command = Command::new(program);
-                command.args(&arguments.command[1..]);
-                let group = Group::spawn(command, signals, &watchdog);
-                let mut group = group.map_err(|error| cannot_run(program, &error))?;
-                Ok(group.wait_while(Duration::from_millis(100), || true).unwrap_or(FAILED))
-            },
-            Ok,
-        );
-        signals.set_forwarding(false);
-        code
+        run_to_end(&arguments.command, signals, &watchdog)
     })
 }

@@ -19,8 +19,6 @@ const FORWARDED: [i32; 7] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2,
 /// Linux's `si_code` for a signal that no process has sent.
 const SI_KERNEL: i32 = 0x80;
 
-const RELEASE_TIME: Duration = Duration::from_secs(3);
-
 pub struct Signals {
     /// Each signal, and whether it was typed on the terminal.
     received: mpsc::Receiver<(i32, bool)>,
@@ -31,7 +29,7 @@ pub struct Signals {
 }
 
 impl Signals {
-    pub fn install() -> io::Result<Signals> {
+    pub fn install(release_time: Duration) -> io::Result<Signals> {
         let (sender, received) = mpsc::channel();
         let (last, is_forwarding, has_seen_ctrl_c) = Default::default();
         let signals = Signals { received, last, is_forwarding, has_seen_ctrl_c };
@@ -49,7 +47,7 @@ impl Signals {
                 let is_typed = info.si_code == SI_KERNEL && matches!(signal, SIGINT | SIGQUIT);
                 has_seen_ctrl_c.fetch_or(is_typed && signal == SIGINT, SeqCst);
                 if signal != SIGCHLD && !is_forwarding.load(SeqCst) {
-                    thread::sleep(RELEASE_TIME);
+                    thread::sleep(release_time);
                     signal_hook::low_level::exit(128 + signal);
                 }
                 sender.send((signal, is_typed))

@@ -12,7 +12,7 @@ use crate::types::ClusterTime;
 
 const fn declare(name: &'static str, arity: i32) -> Spec {
     Spec::new(name, arity, Node)
-        .with(&[Flags::READONLY, Flags::NOSCRIPT])
+        .with(&[Flags::NOSCRIPT])
         .marked(Trait::NotInTransactions)
         .marked(Trait::AwaitsEarlier)
         .marked(Trait::ShowsKeys)

@@ -56,6 +56,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .marked(Trait::NotInTransactions)
         .marked(Trait::AwaitsEarlier)
         .marked(Trait::Waits)
+        .marked(Trait::ShowsKeys)
         .check(|args| parse_read(args).map(drop))
         .group(Group::PubSub)
         .with(&[Flags::NOSCRIPT, Flags::STALE])
@@ -72,7 +73,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .differs(
             "Not in Redis. It keeps no state on the connection, so it works through any pool, \
              proxy or node. A reply has at most `count` changes (1,000 by default), and may have \
-             fewer although more exist. `BLOCK 0` waits without limit. A value of more than about \
+             fewer although more exist. `BLOCK 0` waits without limit. A node that stops replies \
+             early, and one without a quorum fails as for any read. A value of more than about \
              8 MiB is reported as `update`, without the value.",
         ),
 ];

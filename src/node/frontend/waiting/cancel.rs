@@ -8,7 +8,7 @@ use super::Waits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Client, Event};
 use crate::node::effect::Effect;
-use crate::node::replies::SILENCE;
+use crate::node::replies::{SILENCE, not_executed};
 use crate::proto::proxy::CANCELLED;
 use crate::proto::reply::Reply;
 use crate::types::ClientId;
@@ -43,6 +43,7 @@ impl Waits {
         let error = || Reply::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into());
         // A proxy continues the wait on another node, so it must not end early.
         let is_proxied = backend.clients.is_proxied(id);
+        let is_http = backend.clients.get(id).is_some_and(|client| client.is_http);
         match (event, cause) {
             (Event::Data, Cause::Disconnected) => {
                 blocking.keep_place(timers, id);
@@ -58,6 +59,11 @@ impl Waits {
             (Event::Data, Cause::Unblocked { is_error }) => {
                 !blocking.is_handed_off(id)
                     && blocking.expire(timers, id, if is_error { error() } else { Reply::NilArray })
+            }
+            // Over HTTP, nil would mean that the lock is held, and a disconnect an unknown outcome.
+            (Event::Data, Cause::Stopping | Cause::Unavailable) if is_http => {
+                let error = not_executed("this node is stopping or has no quorum");
+                !blocking.is_cancelled(id) && blocking.expire(timers, id, error)
             }
             (Event::Data, Cause::Stopping) if !blocking.is_endless(id) && !is_proxied => {
                 !blocking.is_cancelled(id) && blocking.expire(timers, id, Reply::NilArray)
@@ -77,7 +83,13 @@ impl Waits {
                 progress.end(timers, backend, id, is_error.then(error), effects);
                 true
             }
-            (_, Cause::Stopping) | (Event::Changes, Cause::Unavailable) => {
+            // An empty reply would say that nothing has changed.
+            (Event::Changes, Cause::Unavailable) => {
+                backend.clients.close(id, effects);
+                progress.end(timers, backend, id, Some(SILENCE), effects);
+                true
+            }
+            (_, Cause::Stopping) => {
                 progress.end(timers, backend, id, None, effects);
                 true
             }

@@ -4,34 +4,26 @@
 //! that revision. No change can therefore be later than the last run. If the watch fails, a change may
 //! have been missed, so the command runs as soon as the cluster serves again.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::process::ExitStatusExt as _;
-use std::process::{Command, ExitCode};
+use std::ffi::OsString;
 use std::time::Duration;
 
 use raftkv::client::{Client, ClientError, Options, Value, Watch};
 
+use super::signals::Signals;
+use super::{FAILED, Failure, run_to_end, start_watchdog};
 use crate::connect::connector;
-use crate::lock::{FAILED, Failure, cannot_run, report};
 use crate::locks::parts;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-pub fn run(options: Options, prefix: &[u8], command: &[Vec<u8>], runs: Option<u64>) -> ExitCode {
-    let mut client = connector().client(options);
+pub fn run(
+    options: Options,
+    (prefix, command, runs): (&[u8], &[OsString], Option<u64>),
+    signals: &Signals,
+) -> Result<u8, Failure> {
+    let (client, watchdog) = (&mut connector().client(options), start_watchdog()?);
     // Best effort: if discovery fails, failover uses only the given endpoints.
     let _ = client.discover();
-    repeat(&mut client, prefix, command, runs).map_or_else(report, |()| 0).into()
-}
-
-fn repeat(
-    client: &mut Client,
-    prefix: &[u8],
-    command: &[Vec<u8>],
-    runs: Option<u64>,
-) -> Result<(), Failure> {
-    let program = OsStr::from_bytes(&command[0]);
     let mut done = 0;
     loop {
         let mut watch = match watch_from_now(client, prefix) {
@@ -43,16 +35,13 @@ fn repeat(
             }
             Err(error) => return Err((FAILED, format!("cannot watch the prefix: {error}"))),
         };
-        let arguments = command[1..].iter().map(|arg| OsStr::from_bytes(arg));
-        let status = Command::new(program).args(arguments).status();
-        let status = status.map_err(|error| cannot_run(program, &error))?;
-        // To go on would leave the change unapplied, with no sign of it.
-        if let Some(code @ 1..) = status.code().or(status.signal().map(|signal| 128 + signal)) {
-            return Err((code as u8, format!("{} has failed with {status}", program.display())));
+        // To go on after a failure would leave the change unapplied, with no sign of it.
+        if let code @ 1.. = run_to_end(command, signals, &watchdog)? {
+            return Err((code, format!("{} has ended with code {code}", command[0].display())));
         }
         done += 1;
-        if Some(done) == runs {
-            return Ok(());
+        if let Some(code) = signals.exit_code().or((Some(done) == runs).then_some(0)) {
+            return Ok(code);
         }
         watch.next();
     }
