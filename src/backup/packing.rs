@@ -8,14 +8,18 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use age::armor::ArmoredReader;
 use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient};
+use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
 
 use super::location::{Location, read_error};
 use super::{Error, ErrorKind, Result};
 
 const AGE_MAGIC: &[u8] = b"age-encryption.org/";
-const ZSTD_MAGIC: &[u8] = b"\x28\xb5\x2f\xfd";
+const ARMOR_MAGIC: &[u8] = b"-----BEGIN AGE ";
+/// The largest window, as of `zstd --long=31`. The decoder's default is lower.
+const ZSTD_WINDOW_LOG: u32 = 31;
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// The layers that a writer adds.
@@ -110,8 +114,13 @@ impl Packing {
 
 #[expect(deprecated, reason = "age-keygen makes classic keys by default")]
 fn recipient(key: &str) -> Option<Box<dyn Recipient>> {
-    let classic = key.parse::<age::x25519::Recipient>().map(|key| Box::new(key) as _);
-    classic.or_else(|_| key.parse::<age::pq::Recipient>().map(|key| Box::new(key) as _)).ok()
+    let Ok(classic) = key.parse::<age::x25519::Recipient>() else {
+        return Some(Box::new(key.parse::<age::pq::Recipient>().ok()?));
+    };
+    // `age` panics on a point that yields no secret, such as zero. `ring` returns an error.
+    let point = UnparsedPublicKey::new(&X25519, bech32::decode(key).ok()?.1);
+    let own = EphemeralPrivateKey::generate(&X25519, &ring::rand::SystemRandom::new()).ok()?;
+    agree_ephemeral(own, &point, |_| Box::new(classic) as _).ok()
 }
 
 /// The files with the private keys that a reader tries.
@@ -152,7 +161,12 @@ pub struct Keys(Arc<[Box<dyn Identity + Send + Sync>]>);
 
 /// Whether a file that starts with these bytes has a layer.
 pub fn is_packed(start: &[u8]) -> bool {
-    start.starts_with(AGE_MAGIC) || start.starts_with(ZSTD_MAGIC)
+    start.starts_with(AGE_MAGIC) || start.starts_with(ARMOR_MAGIC) || is_zstd(start)
+}
+
+/// `pzstd` begins with a skippable frame.
+fn is_zstd(start: &[u8]) -> bool {
+    matches!(start, [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..])
 }
 
 impl Keys {
@@ -168,6 +182,9 @@ impl Keys {
     ) -> Result<Box<dyn BufRead + 'a>> {
         let failed = |error| read_error(place, error);
         let mut input: Box<dyn BufRead + 'a> = Box::new(input);
+        if input.fill_buf().map_err(failed)?.starts_with(ARMOR_MAGIC) {
+            input = Box::new(ArmoredReader::new(input));
+        }
         if input.fill_buf().map_err(failed)?.starts_with(AGE_MAGIC) {
             let keys = self.0.iter().map(|key| &**key as _);
             let decrypted = Decryptor::new_buffered(input).and_then(|it| it.decrypt(keys));
@@ -178,8 +195,9 @@ impl Keys {
             })?;
             input = Box::new(BufReader::with_capacity(BUFFER_BYTES, decrypted));
         }
-        if input.fill_buf().map_err(failed)?.starts_with(ZSTD_MAGIC) {
-            let decoder = zstd::Decoder::with_buffer(input).map_err(failed)?;
+        if is_zstd(input.fill_buf().map_err(failed)?) {
+            let mut decoder = zstd::Decoder::with_buffer(input).map_err(failed)?;
+            decoder.window_log_max(ZSTD_WINDOW_LOG).map_err(failed)?;
             input = Box::new(BufReader::with_capacity(BUFFER_BYTES, decoder));
         }
         Ok(input)

@@ -1,11 +1,12 @@
 //! A blocking client for S3 and compatible stores, with only the operations that backups need.
 //!
-//! `signing` finds the settings and `credentials` their source, `request` sends and retries one
-//! request, `tls` verifies the server, and `upload` writes files. No request carries more than one
-//! part of a file, so memory stays bounded and a failure costs only that part.
+//! `settings` reads the user's AWS settings and `credentials` chooses their source, `request` sends
+//! and retries one request, `tls` verifies the server, and `upload` writes files. No request carries
+//! more than one part of a file, so memory stays bounded and a failure costs only that part.
 
 mod credentials;
 mod request;
+mod settings;
 mod signing;
 mod system;
 mod tls;
@@ -19,6 +20,7 @@ use ureq::http::StatusCode;
 use super::location::{Chunk, Listed, Listing};
 use super::{Error, ErrorKind, Result};
 use request::Request;
+use settings::Settings;
 use signing::Access;
 pub use upload::ServerEncryption;
 
@@ -63,8 +65,9 @@ struct CommonPrefix {
 impl Bucket {
     pub(super) fn new(name: &str) -> Result<Bucket> {
         let refused = |problem| Error::new(ErrorKind::Refused, format!("s3://{name}"), problem);
-        let agent = request::agent().map_err(refused)?;
-        let access = Access::from_environment(agent.clone()).map_err(refused)?.into();
+        let settings = Settings::load().map_err(refused)?;
+        let agent = request::agent(&settings, true).map_err(refused)?;
+        let access = Access::new(&settings, agent.clone()).map_err(refused)?.into();
         Ok(Bucket { name: name.to_owned(), agent, access })
     }
 

@@ -10,6 +10,7 @@ use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{ConnectProxyConnector, Connector as _, TcpConnector};
 
 use super::Bucket;
+use super::settings::Settings;
 use super::system::variable;
 use super::tls::Tls;
 use crate::backup::{Error, ErrorKind, Result};
@@ -62,13 +63,14 @@ struct Failure {
     message: String,
 }
 
-/// An HTTP client with the CAs and the proxy that the environment names.
-pub fn agent() -> std::result::Result<ureq::Agent, String> {
+/// An HTTP client with the CAs of the settings and, if it may use one, the environment's proxy.
+pub fn agent(settings: &Settings, may_use_proxy: bool) -> std::result::Result<ureq::Agent, String> {
     let tcp = ().chain(ConnectProxyConnector::default()).chain(TcpConnector::default());
-    let connector = tcp.chain(Tls::from_environment()?);
+    let connector = tcp.chain(Tls::new(settings.get("ca_bundle"))?);
     let config = ureq::Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
+        .proxy(ureq::Proxy::try_from_env().filter(|_| may_use_proxy))
         .user_agent(concat!("raftkv/", env!("CARGO_PKG_VERSION")))
         .timeout_resolve(Some(SILENCE_TIMEOUT))
         .timeout_connect(Some(CONNECT_TIMEOUT))
@@ -169,7 +171,7 @@ impl Bucket {
             access().renew(region.and_then(|region| region.to_str().ok()));
         }
         if PATH_STYLE_REFUSALS.contains(&&*code) {
-            access().uses_virtual_host = true;
+            access().uses_virtual_host = Some(true);
         }
         let detail = if code.is_empty() { code } else { format!(", {code}: {message}") };
         Err(error(kind, format!("{base} replied {status}{detail}")))

@@ -1,14 +1,14 @@
-//! The endpoint, region and credentials from the standard `AWS_*` variables and files. `reqsign`
-//! loads and refreshes the credentials, and signs.
+//! A bucket's URL, region and signer. `reqsign` loads and refreshes the credentials, and signs.
 
 use std::net::Ipv4Addr;
 
-use reqsign_aws_v4::{Credential, SharedConfig};
+use reqsign_aws_v4::Credential;
 use reqsign_core::{Context, Signer};
 use ureq::http;
 
 use super::credentials::Source;
-use super::system::{context, describe, finish, variable};
+use super::settings::{Settings, host};
+use super::system::{context, finish};
 use crate::backup::ErrorKind;
 
 #[derive(Debug)]
@@ -16,8 +16,8 @@ pub struct Access {
     context: Context,
     /// The URL of a store other than AWS's.
     endpoint: Option<String>,
-    /// Whether that store takes the bucket's name in the host name, and not in the path.
-    pub uses_virtual_host: bool,
+    /// Whether the bucket's name goes in the host name and not in the path, if that is known.
+    pub uses_virtual_host: Option<bool>,
     region: String,
     /// Where the credentials come from, or why the settings name no valid source.
     source: Result<Source, String>,
@@ -26,41 +26,32 @@ pub struct Access {
 }
 
 impl Access {
-    pub fn from_environment(agent: ureq::Agent) -> Result<Access, String> {
-        let context = context(agent);
-        let profile = finish(SharedConfig::new().load(&context)).map_err(|it| describe(&it))?;
-        let setting = |variables: [&str; 2], key| {
-            let in_profile = profile.get(key).filter(|value| !value.is_empty()).map(str::to_owned);
-            variables.into_iter().find_map(variable).or(in_profile)
-        };
-        let region = setting(["AWS_REGION", "AWS_DEFAULT_REGION"], "region");
-        let endpoint = setting(["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"], "endpoint_url");
-        if let Some(url) = &endpoint
-            && !url
-                .parse()
-                .is_ok_and(|url: http::Uri| matches!(url.scheme_str(), Some("http" | "https")))
-        {
-            return Err(format!("the endpoint \"{url}\" must be an https:// or http:// URL"));
-        }
-        let is_virtual = |line: &str| line.replace([' ', '\t'], "") == "addressing_style=virtual";
-        let uses_virtual_host = profile.get("s3").is_some_and(|it| it.lines().any(is_virtual));
-        let region = region.unwrap_or("us-east-1".into());
-        let source = Source::choose(&context, &profile);
-        Ok(Access { context, endpoint, uses_virtual_host, region, source, signer: None })
+    pub fn new(settings: &Settings, agent: ureq::Agent) -> Result<Access, String> {
+        Ok(Access {
+            context: context(agent),
+            endpoint: settings.endpoint("s3")?,
+            uses_virtual_host: settings.get("s3.addressing_style").map(|it| it == "virtual"),
+            region: settings.region().unwrap_or("us-east-1".into()),
+            source: Source::choose(settings),
+            signer: None,
+        })
     }
 
     /// The URL that the bucket's keys are appended to.
     pub fn base_url(&self, bucket: &str) -> String {
-        let region = &self.region;
-        let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
-        match &self.endpoint {
-            Some(endpoint) if self.uses_virtual_host && !has_ip_address(endpoint) => {
-                endpoint.trim_end_matches('/').replacen("://", &format!("://{bucket}."), 1)
+        let (url, is_virtual) = match &self.endpoint {
+            Some(url) => {
+                (url.clone(), self.uses_virtual_host == Some(true) && !has_ip_address(url))
             }
-            Some(endpoint) => format!("{}/{bucket}", endpoint.trim_end_matches('/')),
             // AWS's wildcard certificate does not cover a name with dots.
-            None if bucket.contains(['.', '_']) => format!("https://s3.{region}.{domain}/{bucket}"),
-            None => format!("https://{bucket}.s3.{region}.{domain}"),
+            None => (
+                format!("https://{}", host("s3", &self.region)),
+                self.uses_virtual_host != Some(false) && !bucket.contains(['.', '_']),
+            ),
+        };
+        match url.trim_end_matches('/') {
+            url if is_virtual => url.replacen("://", &format!("://{bucket}."), 1),
+            url => format!("{url}/{bucket}"),
         }
     }
 
@@ -74,10 +65,15 @@ impl Access {
     }
 
     pub fn sign(&mut self, request: &mut http::request::Parts) -> Result<(), (ErrorKind, String)> {
-        let source = self.source.as_ref().map_err(|it| (ErrorKind::Refused, it.clone()))?;
-        let signer =
-            self.signer.get_or_insert_with(|| source.signer(self.context.clone(), &self.region));
-        finish(signer.sign(request, None)).map_err(|error| source.explain(&error))
+        let refused = |problem| (ErrorKind::Refused, problem);
+        let source = self.source.as_ref().map_err(|it| refused(it.clone()))?;
+        // The files are read again, because the keys in them may have been replaced.
+        let create =
+            || source.signer(&Settings::load()?, self.context.clone(), ("s3", &self.region));
+        let signer = self.signer.take().map_or_else(create, Ok).map_err(refused)?;
+        finish(signer.sign(request, None)).map_err(|error| source.explain(&error))?;
+        self.signer = Some(signer);
+        Ok(())
     }
 }
 

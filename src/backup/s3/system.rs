@@ -26,7 +26,6 @@ pub fn context(agent: ureq::Agent) -> Context {
         .with_env(system.clone())
         .with_crypto(system.clone())
         .with_file_read(system.clone())
-        .with_command_execute(system.clone())
         .with_http_send(system)
 }
 
@@ -45,7 +44,7 @@ pub fn finish<T>(future: impl Future<Output = T>) -> T {
 
 /// What `reqsign` needs from the system.
 #[derive(Clone, Debug)]
-struct System(ureq::Agent);
+pub struct System(pub ureq::Agent);
 
 impl Env for System {
     fn var(&self, name: &str) -> Option<String> {
@@ -77,10 +76,13 @@ impl HttpSend for System {
     }
 }
 
-/// Runs a profile's `credential_process`.
-impl CommandExecute for System {
-    async fn command_execute(&self, program: &str, args: &[&str]) -> Result<CommandOutput> {
-        let output = std::process::Command::new(program).args(args).output()?;
+/// The words of a profile's `credential_process`. `reqsign` would not split them as a shell does.
+#[derive(Debug)]
+pub struct Program(pub Vec<String>);
+
+impl CommandExecute for Program {
+    async fn command_execute(&self, _: &str, _: &[&str]) -> Result<CommandOutput> {
+        let output = std::process::Command::new(&self.0[0]).args(&self.0[1..]).output()?;
         let status = output.status.code().unwrap_or(-1);
         Ok(CommandOutput { status, stdout: output.stdout, stderr: output.stderr })
     }

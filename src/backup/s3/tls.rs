@@ -17,14 +17,12 @@ use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStor
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, Either, LazyBuffers};
 use ureq::unversioned::transport::{NextTimeout, Transport, TransportAdapter};
 
-use super::system::variable;
-
 #[derive(Debug)]
 pub struct Tls(Arc<ClientConfig>);
 
 impl Tls {
-    pub fn from_environment() -> Result<Tls, String> {
-        let trusted = match variable("AWS_CA_BUNDLE") {
+    pub fn new(ca_bundle: Option<String>) -> Result<Tls, String> {
+        let trusted = match ca_bundle {
             Some(file) => CertificateDer::pem_file_iter(&file)
                 .and_then(Iterator::collect)
                 .map_err(|error| format!("AWS_CA_BUNDLE ({file}): {error}"))?,

@@ -6,11 +6,13 @@ Every source of credentials is a mock on loopback, and botocore reads the same s
 import json
 import re
 from collections import Counter
+from urllib.parse import urlsplit
 
 import botocore.session
 import pytest
 from botocore.exceptions import BotoCoreError
 from object_store import KEY, Server, error
+from test_bucket_faults import Tunnel
 from test_object_storage import FAST, STEPS, fill_randomly, node, remote, store  # noqa: F401
 from transfer import assert_equal, cli, execute, text_of
 
@@ -18,13 +20,33 @@ from transfer import assert_equal, cli, execute, text_of
 
 LATER = "2999-01-01T00:00:00Z"
 KEYS = "aws_access_key_id = {0}\naws_secret_access_key = secret\n"
+ROLE = "role_arn = arn:aws:iam::123456789012:role/backup\n"
 FILES = {
     ".aws/credentials": f"[static]\n{KEYS.format('static')}[partial]\naws_access_key_id = a\n",
     ".aws/config": "[profile process]\ncredential_process = cat process.json\n"
     "[profile failing]\ncredential_process = false\n"
     "[profile plain]\noutput = json\n"
     "[profile role]\nregion = eu-west-1\nrole_arn = arn:aws:iam::123456789012:role/backup\n"
-    "source_profile = absent\n",
+    "source_profile = absent\n"
+    "[profile quoted]\ncredential_process = sh -c 'cat \"process.json\"'\n"
+    f"[profile capitals]\n{KEYS.upper().format('capitals')}"
+    "[profile login]\nlogin_session = arn:aws:iam::123456789012:user/backup\n"
+    f"[profile of-keys]\n{ROLE}source_profile = static\n"
+    f"[profile of-process]\n{ROLE}source_profile = process\n"
+    f"[profile of-role]\n{ROLE}source_profile = of-keys\n"
+    f"[profile of-itself]\n{ROLE}source_profile = of-itself\n{KEYS.format('own')}"
+    f"[profile of-machine]\n{ROLE}credential_source = Ec2InstanceMetadata\n"
+    f"[profile of-container]\n{ROLE}credential_source = EcsContainer\n"
+    f"[profile of-token]\n{ROLE}web_identity_token_file = process.json\n"
+    f"[profile cycle]\n{ROLE}source_profile = cycle\n"
+    f"[profile mfa]\n{ROLE}source_profile = static\nmfa_serial = device-123456\n",
+    "commented": f"[default] # The backups' user.\n{KEYS.format('commented')}",
+    "indented": "[profile  'default']\n  aws_access_key_id: indented\n  aws_secret_access_key = s",
+    "prefixed": f"[profile default]\n{KEYS.format('prefixed')}",
+    "marked": f"\ufeff[default]\r\n{KEYS.format('marked')}",
+    "misindented": "[default]\nregion = eu-west-1\n  aws_access_key_id = a\n",
+    "inherited": f"[DEFAULT]\n{KEYS.format('inherited')}[default]\n",
+    "boto": f"[Credentials]\n{KEYS.format('boto')}",
     "process.json": json.dumps({"Version": 1, "AccessKeyId": "process", "SecretAccessKey": "secret"}),
     "default": f"[default]\n{KEYS.format('default')}",
 }
@@ -43,6 +65,17 @@ IDENTITIES = [
     ({PROFILE: "plain", CONTAINER: "/200"}, "container"),
     ({CONTAINER: "/503/200"}, "container"),
     ({CONTAINER: "/429/429/200"}, "container"),
+    ({PROFILE: "quoted"}, "process"),
+    ({PROFILE: "capitals"}, "capitals"),
+    *(({"AWS_CONFIG_FILE": name}, name) for name in ("prefixed", "commented", "indented")),
+    ({"AWS_DEFAULT_PROFILE": "static", PROFILE: "process"}, "static"),
+    ({PROFILE: "of-keys"}, "assumed_role_of_static"),
+    ({PROFILE: "of-process"}, "assumed_role_of_process"),
+    ({PROFILE: "of-role"}, "assumed_role_of_assumed_role_of_static"),
+    ({PROFILE: "of-itself"}, "assumed_role_of_own"),
+    ({PROFILE: "of-machine"}, "assumed_role_of_machine"),
+    ({PROFILE: "of-container", CONTAINER: "/200"}, "assumed_role_of_container"),
+    ({PROFILE: "of-token"}, "assumed_role_of_token"),
 ]
 # The variables, and a part of the error.
 FAILURES = [
@@ -52,6 +85,8 @@ FAILURES = [
     ({PROFILE: "partial"}, '"partial"'),
     ({PROFILE: "failing"}, "credential process"),
     ({PROFILE: "role"}, "absent"),
+    ({PROFILE: "cycle"}, '"cycle"'),
+    ({PROFILE: "statik", ID: "variable", SECRET: "secret"}, '"statik"'),
     ({CONTAINER: "/403"}, "403"),
     ({CONTAINER: "/503"}, "503"),
     ({"AWS_WEB_IDENTITY_TOKEN_FILE": "default"}, "AWS_ROLE_ARN"),
@@ -73,26 +108,34 @@ class Sources:
             monkeypatch.delenv(name)
         for name in ("AWS_ENDPOINT_URL", "AWS_EC2_METADATA_SERVICE_ENDPOINT"):
             monkeypatch.setenv(name, self.url)
+        monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
 
     def answer(self, request):
         def credentials(key):
             fields = {"AccessKeyId": key, "SecretAccessKey": "secret", "Token": "token"}
             return json.dumps(fields | {"Code": "Success", "Expiration": LATER}).encode()
 
+        signer = re.search("Credential=([^/]*)/", request.headers.get("authorization", ""))
+        if action := re.search("Action=(\\w+)", request.path + request.body.decode()):
+            key = f"<AccessKeyId>assumed_role_of_{signer[1] if signer else 'token'}</AccessKeyId>"
+            key += f"<SecretAccessKey>s</SecretAccessKey><Expiration>{LATER}</Expiration>"
+            key += "<SessionToken>token</SessionToken>"
+            result = f"<{action[1]}Result><Credentials>{key}</Credentials></{action[1]}Result>"
+            return 200, {}, f"<{action[1]}Response>{result}</{action[1]}Response>".encode()
         source, *rest = request.path.split("/")[1:]
         self.requests[source] += 1
         if source == "latest":
             return 200, {}, credentials("machine") if rest[-1] == "role" else b"role"
         if source == "container":
             return int(rest[: self.requests[source]][-1]), {}, credentials("container")
-        self.signers.add(re.search("Credential=([^/]*)/", request.headers["authorization"])[1])
+        self.signers.add(signer[1])
         return error(404, "NoSuchBucket")
 
-    def inspect(self, variables):
+    def inspect(self, variables, code=1):
         for name, value in variables.items():
             prefix = f"{self.url}/container" if name == CONTAINER else ""
             self.monkeypatch.setenv(name, prefix + value)
-        return text_of(execute("raftkvd", "snapshot", "inspect", "s3://bucket/a", code=1))
+        return text_of(execute("raftkvd", "snapshot", "inspect", "s3://bucket/a", code=code))
 
     def key_of_botocore(self):
         self.requests.clear()
@@ -111,7 +154,7 @@ ONE_STORE = pytest.mark.parametrize("store", ["rclone"], indirect=True)
 @pytest.mark.parametrize(("variables", "key"), IDENTITIES, ids=str)
 def test_first_configured_source_signs(sources, variables, key):
     assert "NoSuchBucket" in sources.inspect(variables)
-    assert sources.signers == {key} and bool(sources.requests["latest"]) == (key == "machine")
+    assert sources.signers == {key} and bool(sources.requests["latest"]) == ("machine" in key)
     assert sources.key_of_botocore() == key
 
 
@@ -126,6 +169,89 @@ def test_failing_source_is_named_and_nothing_is_signed(sources, variables, cause
     else:
         with pytest.raises(BotoCoreError):
             sources.key_of_botocore()
+
+
+@ONE_STORE
+@pytest.mark.parametrize(
+    ("variables", "cause"),
+    [
+        ({PROFILE: "login"}, "credential_process = aws configure export-credentials"),
+        ({PROFILE: "mfa"}, "mfa_serial"),
+        ({FILE: "misindented"}, "line 3"),
+        ({FILE: "inherited"}, "[DEFAULT]"),
+        ({"BOTO_CONFIG": "boto"}, "keys in boto"),
+    ],
+    ids=str,
+)
+def test_unsupported_setting_is_named_and_nothing_is_signed(sources, variables, cause):
+    assert cause in sources.inspect(variables, code=2 if FILE in variables else 1)
+    assert not sources.signers and not sources.requests
+
+
+@ONE_STORE
+def test_file_with_a_byte_order_mark_is_read(sources):
+    sources.inspect({FILE: "marked"})
+    assert sources.signers == {"marked"}
+
+
+@ONE_STORE
+@pytest.mark.parametrize(("variables", "key"), [({}, "machine"), ({CONTAINER: "/200"}, "container")])
+def test_credentials_of_the_machine_do_not_pass_a_proxy(sources, remote, variables, key):
+    tunnel = Tunnel(remote)
+    sources.inspect(variables | {"HTTP_PROXY": tunnel.url, "AWS_ENDPOINT_URL": "http://store.test"})
+    assert set(tunnel.hosts) == {"store.test:80"}
+    assert f"Credential={key}/" in remote.proxy.requests[-1][3]["authorization"]
+
+
+@ONE_STORE
+def test_token_of_a_container_goes_to_no_other_host(sources, remote, monkeypatch):
+    tunnel = Tunnel(remote)
+    monkeypatch.setenv(CONTAINER, "http://agent.test/credentials")
+    assert CONTAINER in sources.inspect({"HTTP_PROXY": tunnel.url})
+    assert not tunnel.hosts
+
+
+SERVICES = "services = own\n[services own]\ns3 =\n  endpoint_url = https://store.test\n"
+REGIONS = "eu-west-1 cn-north-1 eusc-de-east-1 us-iso-east-1 us-isob-east-1 eu-isoe-west-1"
+
+
+@ONE_STORE
+@pytest.mark.parametrize(
+    ("config", "refusal"),
+    [
+        *((f"region = {it}\n", None) for it in REGIONS.split()),
+        ("region = eu-west-1\ns3 =\n  addressing_style = path\n", None),
+        ("endpoint_url = https://other.test\n" + SERVICES, None),
+        ("region = eu-west-1\nignore_configured_endpoint_urls = true\n" + SERVICES, None),
+        ("services = absent\n", "[services absent]"),
+        ("use_fips_endpoint = true\n", "use_fips_endpoint"),
+        ("use_dualstack_endpoint = True\n", "use_dualstack_endpoint"),
+        ("s3 =\n  use_accelerate_endpoint = true\n", "use_accelerate_endpoint"),
+    ],
+)
+def test_request_goes_to_the_host_of_botocore_or_nowhere(remote, monkeypatch, config, refusal):
+    """The tunnel leads every host to the test's own store."""
+    tunnel = Tunnel(remote)
+    (remote.owner.root / "config").write_text("[default]\n" + config)
+    monkeypatch.delenv("AWS_ENDPOINT_URL")
+    monkeypatch.setenv("AWS_CONFIG_FILE", "config")
+    monkeypatch.setenv("HTTPS_PROXY", tunnel.url)
+    code = 2 if refusal else 1
+    output = text_of(execute("raftkvd", "snapshot", "inspect", "s3://bucket/a", code=code))
+    if refusal:
+        assert refusal in output and not tunnel.hosts
+        return
+    client = botocore.session.Session().create_client("s3")
+    hosts = set()
+
+    def answer(request, **_):
+        hosts.add(f"{urlsplit(request.url).hostname}:443")
+        raise InterruptedError
+
+    client.meta.events.register("request-created", answer)
+    with pytest.raises(InterruptedError):
+        client.head_object(Bucket="bucket", Key="a")
+    assert set(tunnel.hosts) == hosts
 
 
 @ONE_STORE

@@ -101,6 +101,22 @@ def test_stock_programs_and_ours_read_each_other(backup, node, key, tmp_path, la
     assert "problems: 0" in cli(node, "import", theirs, "--verify", *key.private)
 
 
+@pytest.mark.parametrize("program", ["pzstd -c", "zstd --long=30", "age --armor"])
+def test_other_output_of_the_stock_programs_is_read(backup, node, key, tmp_path, program):
+    populate(node)
+    data = save(node, tmp_path / "saved").read_bytes()
+    data = stock(*program.split(), *key.public * ("age" in program), stdin=data)
+    assert_equal(node, backup.restore(*key.private, source="-", stdin=data))
+    (theirs := tmp_path / "theirs").write_bytes(data)
+    assert "problems: 0" in cli(node, "import", theirs, "--verify", *key.private)
+
+
+def test_recipient_of_zeros_is_refused(node, tmp_path):
+    zeros = "age1" + "q" * 52 + "5cu47z"
+    output = cli(node, "snapshot", "save", tmp_path / "saved", "--recipient", zeros, code=2)
+    assert "--recipient takes a public key" in output
+
+
 def test_any_recipient_decrypts(node, key, other_key, tmp_path):
     path = save(node, tmp_path / "saved", *key.public, *other_key.public)
     for reader in (key, other_key):
