@@ -91,9 +91,9 @@ install_packages() (
 )
 
 install_acceptance_tools() {
-  install_packages age build-essential chromium curl haproxy iproute2 libfaketime mount \
-    netcat-openbsd nftables nginx-light nutcracker openssl prometheus redis-server redis-tools \
-    strace time zstd
+  install_packages age btrfs-progs build-essential chromium curl e2fsprogs haproxy iproute2 \
+    libfaketime mount netcat-openbsd nftables nginx-light nutcracker openssl prometheus redis-server \
+    redis-tools strace time zstd
   # Newer Debian releases package it separately.
   command -v promtool >/dev/null || install_packages promtool
   install_python_tools

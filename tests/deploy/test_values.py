@@ -116,6 +116,18 @@ def test_valid_values_are_accepted():
     assert environment(rendered.container)["RAFTKV_LIMITS_MAX_MEMORY"] == "1073741824"
 
 
+def test_every_container_has_the_requests_that_a_quota_needs():
+    values = "backup: {enabled: true, existingClaim: mine}", "continuousBackup.enabled: true"
+    pods = []
+    for item in yaml.safe_load_all(Rendered(*values).text):
+        spec = item.get("spec", {}).get("jobTemplate", item).get("spec", {})
+        pods += [spec["template"]["spec"]] if "template" in spec else []
+    assert len(pods) >= 3
+    for pod in pods:
+        for container in pod["containers"] + pod.get("initContainers", []):
+            assert {"cpu", "memory"} <= container["resources"]["requests"].keys()
+
+
 def test_values_of_a_parent_chart_are_accepted(tmp_path):
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: parent, version: 1.0.0}")
     run("helm", "package", CHART, "-d", tmp_path / "charts")

@@ -13,11 +13,11 @@ serviceMonitor:
   interval:
   proxyNamespaces:
   labels: *labels
-backup: {enabled: switch, schedule, existingClaim: text, file: text, options}
 resources: &resources
   claims:
   limits: &amounts {"*", memory: size, ephemeral-storage: size}
   requests: *amounts
+backup: {enabled: switch, schedule, existingClaim: text, file: text, options, resources: *resources}
 continuousBackup: {"*", size: size, resources: *resources}
 # A test compares these with docs/CONFIGURATION.md.
 settings:

@@ -120,6 +120,8 @@ backup:
   file: $(POD_NAME).rkv
   # Further arguments of `rkv-cli snapshot save`, such as --compress and --recipient=age1...
   options: []
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
 
 # A pod that keeps snapshots and the committed log, for restores to any point in time.
 continuousBackup:

@@ -72,11 +72,9 @@ fn has_space(file: &File, length: u64) -> bool {
 }
 
 /// Disables copy-on-write for a still empty file on btrfs; otherwise a segment could not use its
-/// reserved space. A failure is ignored.
+/// reserved space. An overlay hides which filesystem it has, so all are asked. A failure is ignored.
 pub fn write_in_place(file: &File) {
-    if is_btrfs(file)
-        && let Ok(flags) = rustix::fs::ioctl_getflags(file)
-    {
+    if let Ok(flags) = rustix::fs::ioctl_getflags(file) {
         let _ = rustix::fs::ioctl_setflags(file, flags | IFlags::NOCOW);
     }
 }

@@ -68,16 +68,19 @@ fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<
     const VERSION_1: [(&str, &str); 2] =
         [("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")];
     const VERSION_2: [(&str, &str); 2] = [("memory.max", ""), ("memory.high", "")];
-    let memberships =
-        groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
-            ("", group) => Some(("/sys/fs/cgroup", group, VERSION_2)),
-            ("memory", group) => Some(("/sys/fs/cgroup/memory", group, VERSION_1)),
-            _ => None,
-        });
+    let memberships = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+    // Controllers that are mounted together have one directory, and usually a link for each.
+    let memberships = memberships.flat_map(|(controllers, group)| match controllers {
+        "" => vec![("", group, VERSION_2)],
+        _ if controllers.split(',').all(|it| it != "memory") => Vec::new(),
+        _ => vec![("memory", group, VERSION_1), (controllers, group, VERSION_1)],
+    });
     let files = memberships.flat_map(|(root, group, files)| {
         let ancestors = Path::new(group.trim_start_matches('/')).ancestors();
         ancestors.flat_map(move |group| {
-            files.map(|(file, label)| (Path::new(root).join(group).join(file), label))
+            files.map(|(file, label)| {
+                (Path::new("/sys/fs/cgroup").join(root).join(group).join(file), label)
+            })
         })
     });
     let limits = files.filter_map(|(file, label)| {
@@ -111,6 +114,14 @@ mod tests {
             limit(256, "memory/memory.limit_in_bytes")
         );
         assert_eq!(cgroup_limit("0::/\n", read), None);
+    }
+
+    #[test]
+    fn cgroup_limit_is_found_among_controllers_that_are_mounted_together() {
+        for file in ["memory/memory.limit_in_bytes", "cpu,memory/a/memory.limit_in_bytes"] {
+            let read = |path: &Path| path.ends_with(file).then(|| "256\n".to_owned());
+            assert_eq!(cgroup_limit("2:cpu,memory:/a\n", read), limit(256, file));
+        }
     }
 
     #[test]

@@ -47,6 +47,36 @@ def test_four_times_the_data_plus_256_mib_is_enough(node_on_disk, keys, size, pa
     assert node.call("DBSIZE") == keys
 
 
+@pytest.mark.parametrize("has_overlay", [False, True], ids=["btrfs", "overlay on btrfs"])
+def test_log_is_not_copied_on_write(new_cluster, cleanup, tmp_path, has_overlay):
+    """A copy needs new space, so a full disk would fail a write into a reserved segment."""
+
+    def mount(*arguments):
+        arguments[-1].mkdir()
+        if subprocess.call(["mount", *arguments]) != 0:
+            pytest.skip("needs the privilege to mount btrfs")
+        cleanup.callback(subprocess.check_call, ["umount", "--lazy", arguments[-1]])
+        return arguments[-1]
+
+    (image := tmp_path / "image").touch()
+    os.truncate(image, 512 * MIB)
+    subprocess.check_call(["mkfs.btrfs", "-q", image])
+    visible = stored = mount("-o", "loop", image, tmp_path / "disk")
+    if has_overlay:
+        layers = {name: stored / name for name in ("lowerdir", "upperdir", "workdir")}
+        for path in layers.values():
+            path.mkdir()
+        options = ",".join(f"{name}={path}" for name, path in layers.items())
+        visible = mount("-t", "overlay", "-o", options, "overlay", tmp_path / "merged")
+        stored = layers["upperdir"]
+    cluster = new_cluster(1, SEGMENTS_OF_1_MIB)
+    cluster.nodes[0].data = visible / "data"
+    node = cluster.start().nodes[0]
+    node.stop()
+    listing = subprocess.check_output(["lsattr", stored / "data/log"], text=True).splitlines()
+    assert listing and all("C" in line.split()[0] for line in listing), listing
+
+
 def test_disk_of_the_recommended_size_is_healthy_throughout_snapshot_cycles(node_on_disk):
     node = node_on_disk((4 * 16 + 4) * MIB, SEGMENTS_OF_1_MIB)
     node.fill(16 * 256, VALUE)

@@ -68,6 +68,23 @@ def test_copies_the_users_of_a_file(import_file, node, line_end):
         node.connect("app", "old")
 
 
+@pytest.mark.parametrize("server", SERVERS[2:])
+def test_denial_of_a_command_that_the_cluster_lacks_is_harmless(new_migration, node, server):
+    migration = new_migration(node, server)
+    categories = [b"@" + name for name in migration.source.call("ACL", "CAT")]
+    denials = [b"-" + name for name in migration.source.call("COMMAND", "LIST") + categories]
+    migration.source.call("ACL", "SETUSER", "app", "on", ">s3cret", "~*", "+@all", *denials, "+get")
+    assert "users copied: 1, unchanged: 1, problems: 0" in migration.command("--users")
+    assert "users copied: 0, unchanged: 2, problems: 0" in migration.command("--users")
+    read, write = node.connect("app", "s3cret").pipeline(["GET", "a"], ["SET", "a", 1])
+    assert (read, write.code) == (None, "NOPERM")
+
+
+def test_misspelt_denial_is_not_dropped(import_file):
+    assert "users copied: 1" in import_file(f"user a {ADMIN} -json.set -@search (+@all -VADD)")
+    assert "Unknown command" in import_file(f"user b {ADMIN} -flushal", code=1)
+
+
 def test_an_invalid_file_changes_nothing(import_file, node):
     for text, error in {
         "user a on\nusr b on >s3cret": "line 2 does not start",

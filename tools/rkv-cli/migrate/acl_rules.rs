@@ -98,6 +98,23 @@ fn normalize<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String> {
     rules
 }
 
+/// The commands and categories of Redis 8 and Valkey 9 that the cluster lacks. Any other unknown name
+/// may be a typing error, whose removal would leave the user more than was meant.
+const ABSENT: &str = "@array @bloom @cms @cuckoo @json @search @tdigest @timeseries @topk arcount \
+    ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext \
+    arop arring arscan arseek arset client|import-source clusterscan cluster|cancelslotmigrations \
+    cluster|flushslot cluster|getslotmigrations cluster|migrateslots cluster|migration \
+    cluster|slot-stats cluster|syncslots commandlog hotkeys script|show trimslots vadd vcard vdim vemb \
+    vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim";
+const MODULES: &str = "bf cf cms ft json tdigest topk ts";
+
+fn is_absent(name: &str) -> bool {
+    let is_in = |list: &str, name: &str| list.split(' ').any(|it| it == name);
+    is_in(ABSENT, name)
+        || name.split_once('|').is_some_and(|(container, _)| is_in(ABSENT, container))
+        || name.split_once('.').is_some_and(|(module, _)| is_in(MODULES, module))
+}
+
 /// Converts a rule to the form in which the cluster lists it. Returns `None` for a rule that has no
 /// meaning in the cluster and restricts nothing.
 fn convert(rule: &str) -> Option<String> {
@@ -106,6 +123,7 @@ fn convert(rule: &str) -> Option<String> {
     };
     Some(match (&rule.to_ascii_lowercase()[..], rule.split_at_checked(1)) {
         ("sanitize-payload" | "skip-sanitize-payload", _) => return None,
+        (lower, Some(("-", _))) if is_absent(&lower[1..]) => return None,
         ("allkeys", _) => "~*".into(),
         ("allchannels", _) => "&*".into(),
         ("allcommands", _) => "+@all".into(),

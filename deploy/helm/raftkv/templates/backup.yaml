@@ -28,6 +28,7 @@ spec:
               {{- include "raftkv.container" . | nindent 14 }}
               command: [rkv-cli, snapshot, save, "/backup/{{ .Values.backup.file }}", --force{{ range .Values.backup.options }}, {{ quote . }}{{ end }}]
               env: {{- include "raftkv.env" (list (include "raftkv.snapshotEnv" .) .Values.extraEnv) | indent 16 }}
+              resources: {{ toJson .Values.backup.resources }}
               volumeMounts:
                 - {name: backup, mountPath: /backup}
                 {{- include "raftkv.sharedMounts" . | indent 16 }}
