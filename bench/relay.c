@@ -24,7 +24,7 @@
 #include <unistd.h>
 
 enum { LISTENERS = 16, SOCKETS = 128, READ_BYTES = 256 << 10, QUEUE_BYTES = 16 << 20 };
-// Where the first bytes of a peer connection name the node that dialled. See docs/FORMATS.md.
+// Where the first bytes of a peer connection name the node that dialled. See src/proto/FORMATS.md.
 enum { SENDER_OFFSET = 20 };
 static const int64_t SECOND_NS = 1000000000;
 

@@ -43,7 +43,7 @@ install -Dm644 -t "$share/doc/raftkv" LICENSE README.md ARCHITECTURE.md CHANGELO
 collect_licenses "$target" "$share/doc/raftkv"
 install -Dm644 -t "$share/doc/raftkv/examples" deploy/{node.toml,haproxy.cfg}
 # These keep their paths in the checkout, so that the manual's links and commands work.
-cp -r --parents --no-preserve=mode docs examples \
+cp -r --parents --no-preserve=mode docs examples src/proto/FORMATS.md \
   deploy/{monitoring,helm,compose.toml,haproxy.cfg,sidecar.yaml,twemproxy.yml,debian/raftkv*} \
   "$share/doc/raftkv/"
 install -Dm644 -t "$stage/lib/systemd/system" deploy/debian/*.service

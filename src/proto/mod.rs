@@ -9,6 +9,8 @@
 //!   a proxy.
 //! - Redis's serialization format: [`rdb`].
 //!
+//! `FORMATS.md` in this directory specifies the bytes of raftkv's own formats.
+//!
 //! Every decoder is incremental and bounded: it never panics on untrusted bytes, and never
 //! allocates based on a declared length. Rejected input never reaches the core.
 

@@ -1,4 +1,4 @@
-//! Unreplicated, best-effort messages between members. docs/FORMATS.md lists their bytes.
+//! Unreplicated, best-effort messages between members. src/proto/FORMATS.md lists their bytes.
 //!
 //! A note travels as the arguments of an admin request of term 0, and the first one is its name.
 //! Every release ignores a note that it cannot decode, so a new kind needs no command set.

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from harness import HOST, KIB, wait_for
 
-# Where the first bytes of a peer connection name the node that dialled. See docs/FORMATS.md.
+# Where the first bytes of a peer connection name the node that dialled. See src/proto/FORMATS.md.
 SENDER = slice(20, 28)
 # strace can delay a sync only if it is a system call of its own.
 THREAD_SYNC = {"storage.sync": "thread"}

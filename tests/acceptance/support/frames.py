@@ -1,4 +1,4 @@
-"""The framed protocol of docs/FORMATS.md, and its form in a transcript."""
+"""The framed protocol of src/proto/FORMATS.md, and its form in a transcript."""
 
 import struct
 import zlib
