@@ -523,12 +523,16 @@ class Registry {
     const key = this.#prefix + instance;
     const lease = new Lease(this.#client, this.#ttl);
     // GRANT fails if the lease still exists, and the other commands run regardless.
-    const steps = [
+    /** @param {string[]} flags */
+    const steps = (flags) => [
       ["LEASE", "GRANT", lease.ttl, lease.id],
       ["LEASE", "KEEPALIVE", lease.id],
-      ["SET", key, value, "LEASE", lease.id],
+      ["SET", key, value, ...flags, "LEASE", lease.id],
     ];
-    const add = ["TXN", ...steps.flatMap((step) => ["THEN", step.length, ...step])];
+    const [add, restore] = [steps([]), steps(["NX"])].map((list) => [
+      "TXN",
+      ...list.flatMap((step) => ["THEN", step.length, ...step]),
+    ]);
     const sentAt = now();
     try {
       const [, [granted, , stored]] = await lease.connection.retry(add, signal);
@@ -540,7 +544,8 @@ class Registry {
     // A key that a successor has overwritten is left alone, so two processes never fight over it.
     /** @type {(signal: AbortSignal, limit: number) => Promise<void>} */
     const renew = async (signal, limit) => {
-      if (!(await lease.renewIf(["EXISTS", key], signal, limit))) await lease.connection.call(add, signal, limit);
+      if (await lease.renewIf(["EXISTS", key], signal, limit)) return;
+      await lease.connection.call(restore, signal, limit);
     };
     void lease.keepAlive(sentAt, renew, ignore);
     return { deregister: () => lease.revoke() };

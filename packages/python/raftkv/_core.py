@@ -330,7 +330,8 @@ class Entry(Lease[Event]):
                 is_set = is_set and await self.renew_if("EXISTS", self.key)
                 if not is_set and not self.stopped.is_set():
                     self.id = await self.runtime.call("LEASE", "GRANT", self.ttl_ms)
-                    await self.runtime.call("SET", self.key, value, "LEASE", self.id)
+                    if_absent = ["NX"] if self.settled.is_set() else []
+                    await self.runtime.call("SET", self.key, value, *if_absent, "LEASE", self.id)
                     is_set = True
             except Exception as error:  # noqa: BLE001
                 if not has_code(error, "NOLEASE"):

@@ -441,3 +441,20 @@ def test_config_is_read_again_once_its_revision_is_gone(node, start):
         assert node.pipeline(("KREAD", "c:", revision))[0].code == "COMPACTED"
     for actor in actors:
         actor.expect("config", items={"new": "2"})
+
+
+def test_registration_that_lost_its_lease_keeps_the_value_of_its_replacement(node, start):
+    actors = start(node, *PACKAGES)
+    for actor in actors:
+        actor.send("register", prefix="web:", instance=actor.library, value="old", ttl=3)
+        actor.expect("registered")
+    keys = [f"web:{library}" for library in PACKAGES]
+    node.pipeline(*(("SET", key, "new") for key in keys))
+    # An actor that replaces its lease twice has finished the write after the first loss.
+    for _ in range(2):
+        node.pipeline(*(("LEASE", "REVOKE", lease) for lease in node.call("LEASE", "LIST")))
+        wait_for("new leases", lambda: len(node.call("LEASE", "LIST")) >= len(actors))
+    for actor in actors:
+        actor.send("deregister")
+        actor.expect("deregistered")
+    assert [node.call("EXISTS", key) for key in keys] == [1] * len(keys)
