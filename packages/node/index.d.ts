@@ -87,7 +87,7 @@ export class Election {
      * @param {WaitOptions} [options]
      * @returns {Promise<Hold>}
      */
-    campaign(value: string, { timeout, signal }?: WaitOptions): Promise<Hold>;
+    campaign(value: string, options?: WaitOptions): Promise<Hold>;
     /** Ends this object's term. Its campaigns that still wait reject with an `AbortError`. */
     resign(): Promise<void>;
     /**

@@ -57,7 +57,7 @@ const sleep = (ms, signal) => timers.setTimeout(Math.max(ms, 0), undefined, { si
  * @param {any} error */
 function isTemporary(error) {
   const isReply = /^[A-Z]+ /.test(error.message) && !error.code;
-  if (!isReply) return !(error instanceof TypeError);
+  if (!isReply) return !(error instanceof TypeError) && !/CERT|UNABLE_TO_VERIFY/.test(error.code);
   return /^(LOADING|CLUSTERDOWN|INDOUBT|BUSY) |repeat in a moment|max number of clients/.test(error.message);
 }
 
@@ -71,8 +71,16 @@ function fullKey(client, key) {
   return `${client.options.keyPrefix ?? ""}${key}`;
 }
 
+/** A number in place of the options would otherwise be ignored.
+ * @type {<T>(options: T) => T} */
+function checked(options) {
+  if (typeof options === "object") return options;
+  throw new TypeError(`options must be an object, such as { ttl: 5000 } or { timeout: 5000 }, not ${options}`);
+}
+
 /** @param {LeaseOptions} options */
-function checkedTtl({ ttl = 30_000 }) {
+function checkedTtl(options) {
+  const { ttl = 30_000 } = checked(options);
   if (Number.isInteger(ttl) && ttl >= 100 && ttl <= MAX_TIMER_MS) return ttl;
   throw new RangeError(`ttl must be a whole number of milliseconds from 100 to ${MAX_TIMER_MS}, not ${ttl}`);
 }
@@ -262,7 +270,8 @@ class Lease {
  * @param {string} ownerSuffix
  * @param {WaitOptions} options
  */
-async function acquire(lease, key, ownerSuffix, { timeout = Infinity, signal }) {
+async function acquire(lease, key, ownerSuffix, options) {
+  const { timeout = Infinity, signal } = checked(options);
   const owner = randomBytes(16).toString("hex") + ownerSuffix;
   const deadline = now() + timeout;
   try {
@@ -441,7 +450,8 @@ class Election {
    * @param {WaitOptions} [options]
    * @returns {Promise<Hold>}
    */
-  async campaign(value, { timeout, signal } = {}) {
+  async campaign(value, options = {}) {
+    const { timeout, signal } = checked(options);
     if (typeof value !== "string") throw new TypeError(`a value must be a string, not ${typeof value}`);
     const lease = new Lease(this.#client, this.#ttl);
     const ended = lease.ending.signal;

@@ -221,7 +221,7 @@ class Holder(Generic[Event]):
     """The common part of locks and elections.
 
     A local mutex is held from the acquisition to the release, even if the lock is lost in between.
-    Threads that share the object thus never overlap, and none can release another's acquisition.
+    Threads that share the object thus never overlap. As with `threading.Lock`, any may release it.
     """
 
     def __init__(
@@ -231,6 +231,8 @@ class Holder(Generic[Event]):
         self._key, self._ttl, self._on_lost = key, checked_ttl(ttl), on_lost
         self._mutex = runtime.mutex()
         self._hold: Hold[Event] | None = None
+        # The latest acquisition, which may still be waiting.
+        self._latest: Hold[Event] | None = None
 
     def _current(self) -> Hold[Event]:
         if not (hold := self._hold):
@@ -251,7 +253,9 @@ class Holder(Generic[Event]):
     def held(self) -> bool:
         """Whether the lock is held. This reads the clock, so it is also right after a pause."""
         hold = self._hold
-        return hold is not None and hold.time_left() > 0 and not hold.lost.is_set()
+        if hold is None or hold.stopped.is_set():
+            return False
+        return hold.time_left() > 0 and not hold.lost.is_set()
 
     async def _acquire(self, timeout: float | None, suffix: str = "") -> bool:
         if timeout is not None and not 0 <= timeout < math.inf:
@@ -260,6 +264,7 @@ class Holder(Generic[Event]):
         hold = Hold(self._runtime, self._key, self._ttl, suffix)
         if not await self._runtime.enter(self._mutex, timeout):
             return False
+        self._latest = hold
         try:
             hold.spawn_writer(hold.take(deadline))
             await hold.start(None if timeout is None else deadline + GRACE_S - time.monotonic())
@@ -267,7 +272,7 @@ class Holder(Generic[Event]):
             self._mutex.release()
             hold.stop()
             raise
-        if not hold.token:
+        if not hold.token or hold.stopped.is_set():
             self._mutex.release()
             await hold.close()
             return False
@@ -290,16 +295,21 @@ class Holder(Generic[Event]):
             raise exceptions.LockNotOwnedError(f"{self._key!r} was lost before the block ended")
 
     async def _campaign(self, value: str, timeout: float | None) -> bool:
-        if self._hold and not self.held:
+        if self.held:
+            raise exceptions.LockError(f"this candidate already leads {self._key!r}")
+        if self._hold:
             await self._release()
         return await self._acquire(timeout, f":{value}")
 
     async def _resign(self) -> None:
         if self._hold:
             await self._release()
+        elif (waiting := self._latest) and not waiting.stopped.is_set():
+            waiting.stop()
+            waiting.settled.set()
 
     async def _leader(self) -> str | None:
-        reply = await self._runtime.call("GETREV", encode(self._key))
+        reply = await self._runtime.counted(self._runtime.call("GETREV", encode(self._key)))
         return candidate(reply and decode(reply[0]))
 
 
@@ -406,14 +416,13 @@ class Copy(Worker[Event]):
                 if revision is None:
                     revision, loaded_at = await self.load()
                     is_dirty = True
-                else:
-                    block_ms = 1 if revision < loaded_at else math.ceil(self.runtime.block_s * 1000)
-                    read = ("KREAD", self.key, revision, "BLOCK", block_ms)
-                    reached, changes = await self.runtime.call(*read)
-                    for change in changes:
-                        is_dirty = True
-                        await self.apply(*change[:4])
-                    revision = reached
+                # This precedes the first result, so a user who may not run it gets an error.
+                block = () if is_dirty else ("BLOCK", math.ceil(self.runtime.block_s * 1000))
+                reached, changes = await self.runtime.call("KREAD", self.key, revision, *block)
+                for change in changes:
+                    is_dirty = True
+                    await self.apply(*change[:4])
+                revision = int(reached)
             except Exception as error:  # noqa: BLE001
                 if has_code(error, "COMPACTED"):
                     revision = None

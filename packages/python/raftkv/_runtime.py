@@ -30,17 +30,31 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class Runtime(ABC, Generic[Event]):
-    """Sends commands on one client. Replies are bytes, even if the client decodes responses."""
+    """Sends commands with a client's settings. Replies are bytes, even if it decodes responses.
 
-    def __init__(self, client: Any, kind: type) -> None:
-        self.client: Any = client
-        if not issubclass(type(client), kind):
+    It has its own connections, because waits could fill the client's pool, and a holder could then
+    not renew its lock. They are closed whenever no job runs.
+    """
+
+    def __init__(self, client: Any, module: Any) -> None:
+        if not isinstance(client, module.Redis):
             raise TypeError("raftkv needs a redis.Redis, and raftkv.asyncio a redis.asyncio.Redis")
-        if self.client.connection or getattr(client, "single_connection_client", False):
-            raise ValueError("a wait would delay other commands; turn off single_connection_client")
-        socket_timeout = self.client.connection_pool.connection_kwargs.get("socket_timeout")
+        pool = client.connection_pool
+        settings = pool.connection_kwargs
+        self.pool: Any = module.ConnectionPool(pool.connection_class, 2**31, **settings)
+        self.client: Any = module.Redis(connection_pool=self.pool)
+        self.jobs: set[object] = set()
         # How long one command may block on the server.
-        self.block_s: float = min(2, (socket_timeout or 4) / 2)
+        self.block_s: float = min(2, (settings.get("socket_timeout") or 4) / 2)
+
+    async def counted(self, job: Coroutine[Any, Any, T]) -> T:
+        self.jobs.add(job)
+        try:
+            return await job
+        finally:
+            self.jobs.discard(job)
+            if not self.jobs and (closing := self.pool.disconnect(inuse_connections=False)):
+                await closing
 
     @abstractmethod
     async def call(self, *command: bytes | str | float) -> Any: ...
@@ -71,7 +85,7 @@ class Runtime(ABC, Generic[Event]):
 
 class Threads(Runtime[threading.Event]):
     def __init__(self, client: redis.Redis) -> None:
-        super().__init__(client, redis.Redis)
+        super().__init__(client, redis)
 
     async def call(self, *command: bytes | str | float) -> Any:
         return self.client.execute_command(*command, NEVER_DECODE=True)
@@ -92,7 +106,7 @@ class Threads(Runtime[threading.Event]):
         time.sleep(seconds)  # noqa: ASYNC251
 
     def spawn(self, job: Job) -> Callable[[], object]:
-        threading.Thread(target=run, args=(job,), name="raftkv", daemon=True).start()
+        threading.Thread(target=run, args=(self.counted(job),), name="raftkv", daemon=True).start()
         return lambda: None
 
     def limit(self, seconds: float) -> AbstractAsyncContextManager[object]:
@@ -105,7 +119,7 @@ _tasks: set[asyncio.Task[None]] = set()
 
 class Tasks(Runtime[asyncio.Event]):
     def __init__(self, client: redis.asyncio.Redis) -> None:
-        super().__init__(client, redis.asyncio.Redis)
+        super().__init__(client, redis.asyncio)
 
     async def call(self, *command: bytes | str | float) -> Any:
         return await self.client.execute_command(*command, NEVER_DECODE=True)
@@ -132,7 +146,9 @@ class Tasks(Runtime[asyncio.Event]):
         await asyncio.sleep(seconds)
 
     def spawn(self, job: Job) -> Callable[[], object]:
-        task = asyncio.create_task(job, name="raftkv")
+        task = asyncio.create_task(self.counted(job), name="raftkv")
+        # A task that is cancelled before its first step would leave the job never awaited.
+        task.add_done_callback(lambda _: job.close())
         _tasks.add(task)
         task.add_done_callback(_tasks.discard)
         return task.cancel

@@ -9,7 +9,17 @@ from pathlib import Path
 import pytest
 import redis
 from client_proxy import Proxy
-from harness import HOST, KIB, MIB, NODE_ENV, TIMEOUT_S, ReplyError, encode, paused, wait_for
+from harness import (
+    HOST,
+    KIB,
+    MIB,
+    NODE_ENV,
+    TIMEOUT_S,
+    ReplyError,
+    encode,
+    paused,
+    wait_for,
+)
 
 on_each_route = pytest.mark.parametrize("route", ["node", "proxy"])
 

@@ -2,9 +2,11 @@
 // No case calls `process.exit`, so each also checks that the package leaves nothing running.
 
 const assert = require("node:assert/strict");
+const { execFileSync } = require("node:child_process");
 const { once } = require("node:events");
 const net = require("node:net");
 const { setTimeout: sleep } = require("node:timers/promises");
+const tls = require("node:tls");
 const { Config, Election, Lock, LockLostError, LockTimeoutError, Registry } = require("raftkv");
 
 const [library, port, name] = process.argv.slice(2);
@@ -12,8 +14,8 @@ const LONG = { ttl: 600_000 };
 const isIoredis = library === "ioredis";
 
 /** Returns a client that is not connected, which is all that the package needs. */
-function newClient(options = {}, to = port) {
-  const url = `redis://127.0.0.1:${to}`;
+function newClient(options = {}, to = port, scheme = "redis") {
+  const url = `${scheme}://127.0.0.1:${to}`;
   if (isIoredis) return new (require("ioredis"))(url, { lazyConnect: true, ...options });
   return require("redis").createClient({ url, ...options });
 }
@@ -179,6 +181,15 @@ const cases = {
     for (const ttl of [0, 1.5, "1000", 2 ** 31]) assert.throws(() => new Lock(client, "lock", { ttl }), RangeError);
     assert.throws(() => new Lock({}, "lock"), TypeError);
     await assert.rejects(new Lock(client, "lock").acquire({ timeout: NaN }), RangeError);
+    assert.throws(() => new Lock(client, "lock", 2000), TypeError);
+    await assert.rejects(new Lock(client, "lock").acquire(300), TypeError);
+    await assert.rejects(new Election(client, "leader").campaign("a", 300), TypeError);
+    const request = "req -x509 -newkey ed25519 -nodes -subj /CN=unknown -keyout -".split(" ");
+    const pem = execFileSync("openssl", request, { stdio: "pipe" });
+    const stranger = tls.createServer({ key: pem, cert: pem }).listen(0, "127.0.0.1").unref();
+    await once(stranger, "listening");
+    const secure = newClient({}, stranger.address().port, "rediss");
+    await assert.rejects(new Lock(secure, "lock").acquire(), /self-signed/);
     await assert.rejects(new Election(client, "leader").campaign("x".repeat(2000)), /owner must have/);
     await call("ACL", "SETUSER", "reader", "on", ">secret", "~*", "+@all", "-kread");
     const login = (password) => newClient({ username: "reader", password });

@@ -93,15 +93,16 @@ def test_values_do_not_depend_on_the_client(raftkv, node, protocol, decode_respo
 
 def test_mistakes_are_reported(raftkv, node, client):
     lock = raftkv.Lock(client, "lock")
-    single = redis.Redis(HOST, node.port, single_connection_client=True)
+    node.call("ACL", "SETUSER", "reader", "on", ">secret", "~*", "+@all", "-kread")
+    reader = redis.Redis(HOST, node.port, username="reader", password="secret")
     node.call("ACL", "SETUSER", "guest", "on", ">secret", "~other:*", "+@all")
     guest = redis.Redis(HOST, node.port, username="guest", password="secret")
     stranger = redis.Redis(HOST, node.port, username="guest", password="wrong", retry=None)
-    with single, guest, stranger:
+    with reader, guest, stranger:
         for error, mistake in [
             (ValueError, lambda: raftkv.Lock(client, "lock", ttl=0)),
             (ValueError, lambda: lock.acquire(-1)),
-            (ValueError, lambda: raftkv.Lock(single, "lock")),
+            (NoPermissionError, raftkv.Config(reader, "c:").start),
             (TypeError, lambda: raftkv.asyncio.Lock(client, "lock")),
             (LockError, lock.release),
             (LockError, lambda: lock.token),
@@ -166,6 +167,65 @@ def test_cancelled_tasks_leave_no_lock(raftkv, node):
     asyncio.run(scenario())
 
 
+def test_waiters_take_no_connection_of_the_application(raftkv, node):
+    async def scenario():
+        async with redis.asyncio.Redis(host=HOST, port=node.port, max_connections=2) as client:
+            locks = [raftkv.asyncio.Lock(client, "lock", LONG_TTL) for _ in range(6)]
+
+            async def work(lock):
+                async with lock:
+                    await asyncio.to_thread(wait_for, "all waiters", is_ready)
+                    await client.incr("entered")
+
+            def is_ready():
+                return node.call("GET", "entered") or len(node.call("LOCKINFO", "lock")[-1]) == 5
+
+            await asyncio.gather(*map(work, locks))
+        await asyncio.to_thread(wait_for, "the connections to close", are_closed)
+
+    def are_closed():
+        return b"lib-name=redis-py" not in node.call("CLIENT", "LIST")
+
+    asyncio.run(scenario())
+    assert node.call("GET", "entered") == b"6"
+
+
+def test_lock_works_on_other_kinds_of_client(raftkv, node):
+    single = redis.Redis(HOST, node.port, single_connection_client=True)
+    blocking = redis.BlockingConnectionPool(1, host=HOST, port=node.port)
+    node.wait_for_recorded_address()
+    (name,) = single.sentinel_masters()
+    sentinel = redis.Sentinel([(HOST, node.port)]).master_for(name)
+    sentinel.ping()
+    for client in (single, redis.Redis.from_pool(blocking), sentinel):
+        with client, raftkv.Lock(client, "lock", LONG_TTL) as lock:
+            assert client.execute_command("GETREV", "lock")[1] == lock.token
+
+
+def test_resignation_ends_a_campaign_that_waits(raftkv, node, client):
+    first, second = (raftkv.Election(client, "leader", LONG_TTL) for _ in range(2))
+    first.campaign("first")
+    with pytest.raises(LockError):
+        first.campaign("again", 0.1)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(second.campaign, "second", TIMEOUT_S)
+        wait_for("the candidate", lambda: node.call("LOCKINFO", "leader")[-1])
+        second.resign()
+        first.resign()
+        assert waiting.result() is False
+    wait_for_no_leases(node)
+
+
+@pytest.mark.slow
+def test_config_reports_that_its_node_has_no_quorum(raftkv, new_cluster):
+    *others, node = new_cluster(3).start().leader_first()
+    with redis.Redis(HOST, node.port, retry=None) as client, raftkv.Config(client, "c:") as config:
+        with paused(others):
+            wait_for("the error", lambda: config.error)
+        wait_for("a write", lambda: node.call("SET", "c:a", 1))
+        wait_for("the change", lambda: config.items == {"a": "1"} and not config.error)
+
+
 def test_config_outlasts_a_failing_callback_and_a_restart(raftkv, node, client):
     config = raftkv.Config(client, "c:", on_change=lambda items: items["missing"])
     with ThreadPoolExecutor() as pool, config:
@@ -178,18 +238,18 @@ def test_config_outlasts_a_failing_callback_and_a_restart(raftkv, node, client):
     assert reader.exception() is None
 
 
-def test_config_is_consistent_when_keys_change_between_its_pages(raftkv, node):
+def test_config_is_consistent_if_keys_change_between_pages(raftkv, node, client, monkeypatch):
     node.pipeline(*(("SET", f"c:{number:04}", "v") for number in range(1500)))
     edits = [("APPEND", "c:0000", "+"), ("APPEND", "c:1400", "+"), ("DEL", "c:0001", "c:1401")]
 
-    class Interrupted(redis.Redis):
-        def execute_command(self, *command, **options):
-            reply = super().execute_command(*command, **options)
-            while edits:
-                node.call(*edits.pop())
-            return reply
+    def execute(*command, original=redis.Redis.execute_command, **options):
+        reply = original(*command, **options)
+        while edits and "KRANGE" in command:
+            node.call(*edits.pop())
+        return reply
 
-    with Interrupted(HOST, node.port) as client, raftkv.Config(client, "c:") as config:
+    monkeypatch.setattr(redis.Redis, "execute_command", execute)
+    with raftkv.Config(client, "c:") as config:
         assert len(config.items) == 1498
         assert config.get("0000") == config.get("1400") == "v+"
 
