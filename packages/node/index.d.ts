@@ -1,6 +1,10 @@
-/**
- * An ioredis or node-redis client. The package uses its options, but not its connection.
- */
+export { Config };
+export { Election };
+export { Lock };
+export { LockLostError };
+export { LockTimeoutError };
+export { Registry };
+import { EventEmitter, addAbortListener } from "node:events";
 export type Client = {
     duplicate(...overrides: any[]): unknown;
 };
@@ -8,22 +12,19 @@ export type LeaseOptions = {
     /**
      * How long the key outlives a dead process. The default is 30,000 ms.
      */
-    ttl?: number | undefined;
+    ttl?: number;
 };
 export type WaitOptions = {
     /**
      * How long to wait for the lock. The default is no limit.
      */
-    timeout?: number | undefined;
+    timeout?: number;
     /**
      * Cancels the wait. It has no effect once the lock is held.
      */
-    signal?: AbortSignal | undefined;
+    signal?: AbortSignal;
 };
-/**
- * One acquisition of a lock, or one term as leader.
- */
-export type Hold = {
+export type HoldMembers = {
     /**
      * The fencing token, which is higher for every later holder.
      */
@@ -41,40 +42,46 @@ export type Hold = {
      */
     release: () => Promise<void>;
 };
-/**
- * A live copy of the keys with a prefix. The event `change` has the names of the changed items.
- * @extends {EventEmitter<{ change: [names: string[]] }>}
- */
-export class Config extends EventEmitter<{
-    change: [names: string[]];
-}> {
-    /**
-     * Reads the prefix, and keeps the copy current until `close`.
-     * @param {Client} client
-     * @param {string} prefix
-     * @param {{ signal?: AbortSignal }} [options] The signal cancels only the first read.
-     * @returns {Promise<Config>}
-     */
-    static open(client: Client, prefix: string, { signal }?: {
-        signal?: AbortSignal;
-    }): Promise<Config>;
-    /**
-     * @private
-     * @param {() => void} close
-     */
-    private constructor();
-    /** The values by key, without the prefix.
-     * @readonly
-     * @type {ReadonlyMap<string, string>} */
-    readonly items: ReadonlyMap<string, string>;
-    /** Why the copy is not being updated, or null. It keeps its items and retries meanwhile.
-     * @type {Error | null} */
-    error: Error | null;
-    close(): void;
+export type Hold = HoldMembers & AsyncDisposable;
+declare class LockTimeoutError extends Error {
+    name: string;
+}
+declare class LockLostError extends Error {
+    name: string;
+}
+/** A fair lock that renews itself. Tasks may share one object. It is not reentrant. */
+declare class Lock {
     #private;
+    /**
+     * @param {Client} client
+     * @param {string} key
+     * @param {LeaseOptions} [options]
+     */
+    constructor(client: Client, key: string, options?: LeaseOptions);
+    /**
+     * Waits for the lock. Rejects with a `LockTimeoutError`, or with the signal's reason.
+     * @param {WaitOptions} [options]
+     * @returns {Promise<Hold>}
+     */
+    acquire(options?: WaitOptions): Promise<Hold>;
+    /**
+     * Asks once, and returns null if the lock is taken. Rejects if the cluster is unavailable.
+     * @returns {Promise<Hold | null>}
+     */
+    tryAcquire(): Promise<Hold | null>;
+    /**
+     * Runs `work` under the lock. Rejects with the error of `work`, or else with a `LockLostError` if
+     * the lock was lost before `work` ended.
+     * @template T
+     * @param {(hold: Hold) => T | Promise<T>} work
+     * @param {WaitOptions} [options]
+     * @returns {Promise<T>}
+     */
+    using<T>(work: (hold: Hold) => T | Promise<T>, options?: WaitOptions): Promise<T>;
 }
 /** A leader election. It is a lock whose owner contains the leader's value, such as its address. */
-export class Election {
+declare class Election {
+    #private;
     /**
      * @param {Client} client
      * @param {string} key
@@ -102,51 +109,17 @@ export class Election {
      * Calls `listener` with the leader's value or null, at first and after each change of leader.
      * @param {(value: string | null) => void} listener
      * @param {{ signal?: AbortSignal }} [options] The signal cancels only the first read.
-     * @returns {Promise<{ close(): void }>}
+     * @returns {Promise<{ close(): void } & Disposable>}
      */
     observe(listener: (value: string | null) => void, { signal }?: {
         signal?: AbortSignal;
     }): Promise<{
         close(): void;
-    }>;
-    #private;
-}
-/** A fair lock that renews itself. Tasks may share one object. It is not reentrant. */
-export class Lock {
-    /**
-     * @param {Client} client
-     * @param {string} key
-     * @param {LeaseOptions} [options]
-     */
-    constructor(client: Client, key: string, options?: LeaseOptions);
-    /**
-     * Waits for the lock. Rejects with a `LockTimeoutError`, or with the signal's reason.
-     * @param {WaitOptions} [options]
-     * @returns {Promise<Hold>}
-     */
-    acquire(options?: WaitOptions): Promise<Hold>;
-    /**
-     * Asks once, and returns null if the lock is taken. Rejects if the cluster is unavailable.
-     * @returns {Promise<Hold | null>}
-     */
-    tryAcquire(): Promise<Hold | null>;
-    /**
-     * Runs `work` under the lock. Rejects with the error of `work`, or else with a `LockLostError` if
-     * the lock was lost before `work` ended.
-     * @template T
-     * @param {(hold: Hold) => T | Promise<T>} work
-     * @param {WaitOptions} [options]
-     * @returns {Promise<T>}
-     */
-    using<T>(work: (hold: Hold) => T | Promise<T>, options?: WaitOptions): Promise<T>;
-    #private;
-}
-export class LockLostError extends Error {
-}
-export class LockTimeoutError extends Error {
+    } & Disposable>;
 }
 /** The instances of a service. Each is the key `<prefix><instance>` on a lease. */
-export class Registry {
+declare class Registry {
+    #private;
     /**
      * @param {Client} client
      * @param {string} prefix
@@ -158,13 +131,13 @@ export class Registry {
      * @param {string} instance
      * @param {string} value
      * @param {{ signal?: AbortSignal }} [options] The signal cancels only the first registration.
-     * @returns {Promise<{ deregister(): Promise<void> }>}
+     * @returns {Promise<{ deregister(): Promise<void> } & AsyncDisposable>}
      */
     register(instance: string, value: string, { signal }?: {
         signal?: AbortSignal;
     }): Promise<{
         deregister(): Promise<void>;
-    }>;
+    } & AsyncDisposable>;
     /**
      * Returns a live copy of the instances and their values.
      * @param {{ signal?: AbortSignal }} [options] The signal cancels only the first read.
@@ -173,6 +146,36 @@ export class Registry {
     instances({ signal }?: {
         signal?: AbortSignal;
     }): Promise<Config>;
-    #private;
 }
-import { EventEmitter } from "events";
+/** @type {typeof EventEmitter<{ change: [names: string[]] }>} */
+declare const ChangeEmitter: typeof EventEmitter<{
+    change: [names: string[]];
+}>;
+/** A live copy of the keys with a prefix. The event `change` has the names of the changed items. */
+declare class Config extends ChangeEmitter {
+    #private;
+    /** The values by key, without the prefix.
+     * @readonly
+     * @type {ReadonlyMap<string, string>} */
+    readonly items: ReadonlyMap<string, string>;
+    /** Why the copy is not being updated, or null. It keeps its items and retries meanwhile.
+     * @type {Error | null} */
+    error: Error | null;
+    /**
+     * @private
+     * @param {() => void} close
+     */
+    private constructor();
+    /**
+     * Reads the prefix, and keeps the copy current until `close`.
+     * @param {Client} client
+     * @param {string} prefix
+     * @param {{ signal?: AbortSignal }} [options] The signal cancels only the first read.
+     * @returns {Promise<Config>}
+     */
+    static open(client: Client, prefix: string, { signal }?: {
+        signal?: AbortSignal;
+    }): Promise<Config>;
+    close(): void;
+    [Symbol.dispose](): void;
+}

@@ -4,7 +4,7 @@
 "use strict";
 
 const { randomBytes } = require("node:crypto");
-const { EventEmitter } = require("node:events");
+const { EventEmitter, addAbortListener } = require("node:events");
 const timers = require("node:timers/promises");
 
 /**
@@ -21,12 +21,15 @@ const timers = require("node:timers/promises");
  * @property {AbortSignal} [signal] Cancels the wait. It has no effect once the lock is held.
  */
 /**
- * One acquisition of a lock, or one term as leader.
- * @typedef {object} Hold
+ * @typedef {object} HoldMembers
  * @property {number} token The fencing token, which is higher for every later holder.
  * @property {AbortSignal} signal Aborts with a `LockLostError` on a loss, but not on a release.
  * @property {() => boolean} isHeld Reads the clock, so it is right even after a blocked event loop.
  * @property {() => Promise<void>} release Never rejects. If it reaches no node, the lock expires.
+ */
+/**
+ * One acquisition of a lock, or one term as leader. `await using` releases it.
+ * @typedef {HoldMembers & AsyncDisposable} Hold
  */
 
 const BLOCK_MS = 2000;
@@ -143,10 +146,9 @@ class Connection {
   async call(command, signal, limit = REQUEST_MS) {
     signal?.throwIfAborted();
     const link = (this.#link ??= duplicate(this.#client));
-    const { promise, resolve, reject } = deferred();
-    const abort = () => reject(signal?.reason);
-    const timer = setTimeout(() => reject(new Error(`no reply to ${command[0]} in ${Math.round(limit)} ms`)), limit);
-    signal?.addEventListener("abort", abort);
+    const { promise, resolve, reject } = Promise.withResolvers();
+    using _listener = signal && addAbortListener(signal, () => reject(signal.reason));
+    using _timer = setTimeout(() => reject(new Error(`no reply to ${command[0]} in ${Math.round(limit)} ms`)), limit);
     link.ready
       .then(() => {
         signal?.throwIfAborted();
@@ -160,9 +162,6 @@ class Connection {
       // A load balancer or Sentinel may lead the next connection to a healthier node.
       if (!signal?.aborted) this.close();
       throw error;
-    } finally {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", abort);
     }
   }
 
@@ -187,15 +186,10 @@ class Connection {
     this.#link?.close();
     this.#link = undefined;
   }
-}
 
-/** `Promise.withResolvers`, which Node 20 lacks. */
-function deferred() {
-  /** @type {(value?: any) => void} */
-  let resolve = ignore;
-  let reject = resolve;
-  const promise = new Promise((...settle) => ([resolve, reject] = settle));
-  return { promise, resolve, reject };
+  [Symbol.dispose]() {
+    this.close();
+  }
 }
 
 /** A lease with its own connection. The client picks the ID, so every request can be repeated. */
@@ -355,7 +349,7 @@ function hold(lease, key, token, confirmedAt) {
     isHeld(); // Reports a loss that a blocked event loop has hidden so far.
     return lease.revoke();
   };
-  return { token, signal: loss.signal, isHeld, release };
+  return { token, signal: loss.signal, isHeld, release, [Symbol.asyncDispose]: release };
 }
 
 /** A fair lock that renews itself. Tasks may share one object. It is not reentrant. */
@@ -475,19 +469,15 @@ class Election {
    * @returns {Promise<string | null>}
    */
   async leader({ signal } = {}) {
-    const connection = new Connection(this.#client);
-    try {
-      return leaderValue((await connection.retry(["GET", this.#key], signal))?.toString());
-    } finally {
-      connection.close();
-    }
+    using connection = new Connection(this.#client);
+    return leaderValue((await connection.retry(["GET", this.#key], signal))?.toString());
   }
 
   /**
    * Calls `listener` with the leader's value or null, at first and after each change of leader.
    * @param {(value: string | null) => void} listener
    * @param {{ signal?: AbortSignal }} [options] The signal cancels only the first read.
-   * @returns {Promise<{ close(): void }>}
+   * @returns {Promise<{ close(): void } & Disposable>}
    */
   async observe(listener, { signal } = {}) {
     const copy = await follow(this.#client, this.#key, Buffer.from(`${this.#key}\0`), signal);
@@ -524,7 +514,7 @@ class Registry {
    * @param {string} instance
    * @param {string} value
    * @param {{ signal?: AbortSignal }} [options] The signal cancels only the first registration.
-   * @returns {Promise<{ deregister(): Promise<void> }>}
+   * @returns {Promise<{ deregister(): Promise<void> } & AsyncDisposable>}
    */
   async register(instance, value, { signal } = {}) {
     if (typeof instance !== "string" || typeof value !== "string") {
@@ -558,7 +548,8 @@ class Registry {
       await lease.connection.call(restore, signal, limit);
     };
     void lease.keepAlive(sentAt, renew, ignore);
-    return { deregister: () => lease.revoke() };
+    const deregister = () => lease.revoke();
+    return { deregister, [Symbol.asyncDispose]: deregister };
   }
 
   /**
@@ -571,11 +562,12 @@ class Registry {
   }
 }
 
-/**
- * A live copy of the keys with a prefix. The event `change` has the names of the changed items.
- * @extends {EventEmitter<{ change: [names: string[]] }>}
- */
-class Config extends EventEmitter {
+// TypeScript 7.1 rejects these type arguments in an `@extends` tag (TS8023).
+/** @type {typeof EventEmitter<{ change: [names: string[]] }>} */
+const ChangeEmitter = EventEmitter;
+
+/** A live copy of the keys with a prefix. The event `change` has the names of the changed items. */
+class Config extends ChangeEmitter {
   /** The values by key, without the prefix.
    * @readonly
    * @type {ReadonlyMap<string, string>} */
@@ -608,6 +600,10 @@ class Config extends EventEmitter {
 
   close() {
     this.#close();
+  }
+
+  [Symbol.dispose]() {
+    this.close();
   }
 }
 
@@ -751,4 +747,10 @@ async function follow(client, prefix, end, opening) {
   return copy;
 }
 
-module.exports = { Config, Election, Lock, LockLostError, LockTimeoutError, Registry };
+// With one object literal, the generated declarations would not export the classes as types.
+exports.Config = Config;
+exports.Election = Election;
+exports.Lock = Lock;
+exports.LockLostError = LockLostError;
+exports.LockTimeoutError = LockTimeoutError;
+exports.Registry = Registry;

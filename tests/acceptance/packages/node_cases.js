@@ -128,6 +128,28 @@ const cases = {
     assert.equal(await call("GET", "lock"), "another owner");
   },
 
+  async disposal() {
+    await assert.rejects(async () => {
+      const [election, registry] = [new Election(client, "leader", LONG), new Registry(client, "web:", LONG)];
+      using _observer = await election.observe(() => {});
+      using _instances = await registry.instances();
+      await using _hold = await new Lock(client, "lock", LONG).acquire();
+      await using _term = await election.campaign("a");
+      await using _registration = await registry.register("a", "1");
+      assert.equal(await call("DBSIZE"), 3);
+      throw new Error("from the block");
+    }, /from the block/);
+    assert.deepEqual([await call("DBSIZE"), await call("LEASE", "LIST")], [0, []]);
+
+    // The disposal of a lost hold neither throws nor deletes the successor's key.
+    {
+      await using hold = await new Lock(client, "lock", { ttl: 1000 }).acquire();
+      await call("SET", "lock", "another owner");
+      await aborted(hold.signal);
+    }
+    assert.equal(await call("GET", "lock"), "another owner");
+  },
+
   async blocked_event_loop() {
     const work = () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1100);
     await assert.rejects(new Lock(client, "lock", { ttl: 1000 }).using(work), LockLostError);

@@ -30,6 +30,13 @@ export async function main() {
   const leader: string | null = await new Election(createClient({ RESP: 3 }), "leader").leader();
   const copy: Config = await new Registry(new Redis(), "web:").instances();
   copy.on("change", (names) => names.map((name) => copy.items.get(name)?.length));
+  await using term = await new Election(new Redis(), "leader").campaign("a");
+  await using attempt = await new Lock(new Redis(), "lock").tryAcquire();
+  await using registration = await new Registry(new Redis(), "web:").register("a", "1");
+  using observer = await new Election(new Redis(), "leader").observe(() => {});
+  using config = await Config.open(new Redis(), "config:");
+  // @ts-expect-error A release must be awaited.
+  using unawaited = hold;
   // @ts-expect-error The lock may be taken.
   (await new Lock(new Redis(), "lock").tryAcquire()).token;
   // @ts-expect-error A URL is not a client.
@@ -115,7 +122,8 @@ def test_types_accept_both_clients(npm, tmp_path, clients):
         (project / "node_modules" / package.name).symlink_to(package)
     (project / "common.cts").write_text(TYPED_PROGRAM)
     (project / "module.mts").write_text(TYPED_PROGRAM.replace("import Redis", "import { Redis }"))
-    options = ["--strict", "--noEmit", "--skipLibCheck", "--module", "node16", "--types", "node"]
+    options = ["--strict", "--noEmit", "--skipLibCheck", "--types", "node"]
+    options += ["--module", "nodenext", "--target", "esnext"]
     run("node", compiler / "bin/tsc", *options, "common.cts", "module.mts", cwd=project)
 
 
@@ -134,6 +142,7 @@ def test_version_is_the_crate_version():
         "abort_while_waiting",
         "resign_while_waiting",
         "errors_of_using",
+        "disposal",
         "blocked_event_loop",
         "hung_renewal",
         "lost_grant",
