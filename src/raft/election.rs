@@ -122,6 +122,13 @@ impl Raft {
         }
     }
 
+    /// Skips the wait before a bootstrap, for a node that no other can be expected to dial.
+    pub(crate) fn bootstrap_at_once(&mut self, now: Instant) {
+        if self.is_bootstrapping() {
+            self.election_deadline = now;
+        }
+    }
+
     /// Postpones campaigns until this time, unless there are other members and all are connected. The
     /// place of a missing member, or this node's own, may have been taken by another cluster, and
     /// the two must meet before this one serves.

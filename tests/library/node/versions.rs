@@ -57,9 +57,14 @@ fn node(id: u64, build: CommandSet, members: u64, in_force: Option<CommandSet>) 
 /// Runs the node for 2 s from `from_s` with an instant disk and no peers. Returns all effects
 /// other than `Persist`.
 fn run(node: &mut Node, from_s: u64) -> Vec<Effect> {
+    run_turns(node, from_s, 100)
+}
+
+/// Like [`run`], for this many turns of 20 ms.
+fn run_turns(node: &mut Node, from_s: u64, turns: u64) -> Vec<Effect> {
     let mut unhandled = Vec::new();
     let mut now = Instant(from_s * 1_000_000_000);
-    for turn in 0..100 {
+    for turn in 0..turns {
         now = now.after(Duration::from_millis(20));
         let mut effects = Vec::new();
         node.handle(now, Input::Tick { wall: WallClock(1_700_000_000_000 + turn) }, &mut effects);
@@ -78,6 +83,26 @@ fn run(node: &mut Node, from_s: u64) -> Vec<Effect> {
         }
     }
     unhandled
+}
+
+#[test]
+fn only_a_local_node_without_a_list_of_members_bootstraps_at_once() {
+    let listed =
+        "id = 1\n[[cluster.node]]\nid = 1\npeer = \"127.0.0.1:7201\"\nclient = \"127.0.0.1:7101\"";
+    for (text, is_at_once) in [
+        ("", true),
+        ("listen.peer = \"0.0.0.0:7300\"", true),
+        ("listen.peer = \"10.0.0.1:7201\"", false),
+        ("join = [\"127.0.0.1:7202\"]", false),
+        (listed, false),
+    ] {
+        let config = Settings::parse(text, &Overrides::default()).unwrap();
+        let mut empty = recovered(ClusterId::from_name(&config.cluster.name), 1, Vec::new());
+        empty.hard_state.current_term = Term::ZERO;
+        let mut node = Node::new(&config, empty, Default::default(), Instant(1_000_000_000));
+        run_turns(&mut node, 1, 2);
+        assert_eq!(node.raft().is_leader(), is_at_once, "{text}");
+    }
 }
 
 #[test]
