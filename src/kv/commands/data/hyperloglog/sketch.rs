@@ -11,10 +11,14 @@
 //! | `01nnnnnn nnnnnnnn` | n + 1 zeros |
 //! | `1vvvvvnn` | n + 1 registers with the value v + 1 |
 
+use byteorder::{ByteOrder as _, LittleEndian};
+
 const INDEX_BITS: u32 = 14;
 pub const REGISTERS: usize = 1 << INDEX_BITS;
 const REGISTER_BITS: usize = 6;
 const REGISTER_MASK: u16 = (1 << REGISTER_BITS) - 1;
+/// Dense sketches are merged in groups of eight registers, which fill whole bytes and fit a `u64`.
+const GROUP_BYTES: usize = 6;
 /// The bits of a hash that are left after the register's index.
 const RANK_BITS: usize = (u64::BITS - INDEX_BITS) as usize;
 
@@ -118,11 +122,11 @@ impl Sketch {
         let (Sketch::Dense(own), Sketch::Dense(other)) = (&mut *self, &other) else {
             return other.visit(|index, value| _ = self.raise(index, value));
         };
-        for (own, other) in own.as_chunks_mut().0.iter_mut().zip(other.as_chunks().0) {
-            let (left, right) = (unpack(*own), unpack(*other));
-            let larger =
-                (0..4).map(|at| u32::from(left[at].max(right[at])) << (6 * at)).sum::<u32>();
-            own.copy_from_slice(&larger.to_le_bytes()[..3]);
+        let (others, _) = other.as_chunks::<GROUP_BYTES>();
+        for (own, other) in own.as_chunks_mut::<GROUP_BYTES>().0.iter_mut().zip(others) {
+            let (left, right) = (LittleEndian::read_u48(own), LittleEndian::read_u48(other));
+            let larger = even_maxima(left, right) | even_maxima(left >> 6, right >> 6) << 6;
+            LittleEndian::write_u48(own, larger);
         }
     }
 
@@ -184,6 +188,17 @@ impl Sketch {
 fn unpack([low, middle, high]: [u8; 3]) -> [u8; 4] {
     let bits = u32::from_le_bytes([low, middle, high, 0]);
     [0, 6, 12, 18].map(|shift| (bits >> shift) as u8 & REGISTER_MASK as u8)
+}
+
+/// The larger value of every second register in two groups. The others are left as zero.
+fn even_maxima(left: u64, right: u64) -> u64 {
+    const EVEN: u64 = 0x03f_03f_03f_03f;
+    const ABOVE: u64 = 0x040_040_040_040;
+    let (left, right) = (left & EVEN, right & EVEN);
+    // The subtraction borrows the bit above a register only if the right value is larger.
+    let kept = ((left | ABOVE) - right) & ABOVE;
+    let from_left = kept - (kept >> REGISTER_BITS);
+    left & from_left | right & !from_left
 }
 
 /// The byte in which a dense register starts, and its lowest bit there.
@@ -278,6 +293,23 @@ mod tests {
             }
             let before = registers(&sketch);
             prop_assert_eq!(registers(&Sketch::decode(&sketch.encode()).unwrap()), before);
+        }
+
+        #[test]
+        fn dense_sketches_merge_register_by_register(
+            pairs in prop::collection::vec((0..64u8, 0..64u8), 1..200),
+        ) {
+            let pair = |index: usize| pairs[index % pairs.len()];
+            let [mut left, mut right] = [(); 2].map(|()| Sketch::Dense(vec![0; DENSE_BYTES + 1]));
+            let mut larger = Vec::new();
+            for index in 0..REGISTERS {
+                left.raise(index, pair(index).0);
+                right.raise(index, pair(index).1);
+                let value = pair(index).0.max(pair(index).1);
+                larger.extend((value > 0).then_some((index, value)));
+            }
+            left.merge(right);
+            prop_assert_eq!(registers(&left), larger);
         }
 
         #[test]
