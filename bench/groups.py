@@ -26,6 +26,7 @@ from queues import (
     BULLMQ,
     BULLMQ_10_KB,
     LIBRARIES,
+    Library,
     rate_and_cpu,
     rate_cpu_and_traffic,
     time_and_cpu_of_move,
@@ -113,6 +114,13 @@ class Run:
     def wanted(self, rows: dict[str, str]) -> dict[str, str]:
         return {name: flags for name, flags in rows.items() if self.options.only in name}
 
+    def library_version(self, name: str, library: Library) -> str | None:
+        """Return the installed version, or record that the row `name` is skipped."""
+        if not (version := library.version()):
+            self.skipped[name] = f"{library.interpreter} cannot load {library.name} ({library.installation})"
+            measures.say(f"SKIPPED {name}: {self.skipped[name]}")
+        return version
+
     def resp(self, server: Server, flags: str, follower: bool = False) -> tuple[Server, Callable[[], float]]:
         return server, partial(loads.resp, server, flags, self.options.keys, self.options.seconds, follower=follower)
 
@@ -197,16 +205,11 @@ def on_each_route(
 
 def queues(run: Run) -> Iterator[Row]:
     for library in LIBRARIES:
-        jobs = max(1, round(library.share * run.options.jobs))
-        size = f" of {library.payload_kb} KB" if library.payload_kb else ""
-        if run.options.only not in (name := f"{library.name}, {jobs:,} jobs{size}"):
+        jobs, name = library.jobs(run.options.jobs), library.describe(run.options.jobs)
+        if run.options.only not in name or not (version := run.library_version(name, library)):
             continue
-        if not (version := library.version()):
-            run.skipped[name] = f"{library.interpreter} cannot load {library.name} ({library.installation})"
-            measures.say(f"SKIPPED {name}: {run.skipped[name]}")
-            continue
-        with_traffic = bool(size and shutil.which("ss"))
-        if size and not with_traffic:
+        with_traffic = bool(library.payload_kb and shutil.which("ss"))
+        if library.payload_kb and not with_traffic:
             run.skipped["peer bytes per job"] = "no ss (Debian: iproute2)"
         load = partial(rate_cpu_and_traffic, library, jobs) if with_traffic else partial(rate_and_cpu, library, jobs)
         targets = (PACKAGED_QUEUE_TARGETS if run.options.packaged else QUEUE_TARGETS).get(library, (0, 0, 0))
@@ -259,6 +262,28 @@ def equals(run: Run) -> Iterator[Row]:
                 cases = {it.name: (it, partial(beside_bulk, bulk, it, command, keys, seconds)) for it in running}
                 yield run.compare(name, cases, theirs.name, target, "ms")
                 yield bulk
+        run.cleanup.close()
+        # No library sends WAITAOF, so Valkey's replicas are asynchronous here.
+        yield from equal_queues(run, ours, Valkey if theirs is Valkey else ValkeyReplicated)
+
+
+def equal_queues(run: Run, ours: type[Server], theirs: type[Server]) -> Iterator[Row]:
+    """Compare the rates of the job queues and the rate limiter, on servers without other keys."""
+
+    def jobs_per_second(library: Library, server: Server) -> float:
+        return rate_and_cpu(library, library.jobs(run.options.jobs), server, server.leader())[0]
+
+    rows: dict[str, Callable[[Server], float]] = {
+        f"{ours.name}: rate-limit script": partial(loads.rate_limit, seconds=run.options.seconds)
+    }
+    for library in LIBRARIES:
+        name = f"{ours.name}: queue, {library.describe(run.options.jobs)}"
+        if not library.payload_kb and run.options.only in name and run.library_version(name, library):
+            rows[name] = partial(jobs_per_second, library)
+    if wanted := [name for name in rows if run.options.only in name]:
+        running = [run.start(ours, 0), run.start(theirs, 0)]
+        for name in wanted:
+            yield run.compare(name, {it.name: (it, partial(rows[name], it)) for it in running}, theirs.name)
         run.cleanup.close()
 
 

@@ -64,6 +64,13 @@ class Library:
     # The size of each job's payload. Only BullMQ's driver takes one.
     payload_kb: int = 0
 
+    def jobs(self, requested: int) -> int:
+        return max(1, round(self.share * requested))
+
+    def describe(self, requested: int) -> str:
+        size = f" of {self.payload_kb} KB" if self.payload_kb else ""
+        return f"{self.name}, {self.jobs(requested):,} jobs{size}"
+
     def version(self) -> str | None:
         """The installed version, or None if the library cannot be loaded."""
         try:
