@@ -45,7 +45,7 @@ pub struct ProxyArguments {
     #[arg(long, value_name = "HOST:PORT", env = unless_empty("RAFTKV_PROXY_HTTP"))]
     http: Option<String>,
 
-    /// How long a command waits for its reply; keep it below the clients' timeouts
+    /// How long a command waits for its reply
     #[arg(long, value_name = "TIME", default_value = "4s", value_parser = parse_time)]
     timeout: Duration,
 

@@ -27,8 +27,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .permissions(set::permissions)
         .databases(set::databases)
         .doc(
-            "key value [NX | XX | IFEQ old | IFREV revision] [GET | REV] [LEASE lease] [EX seconds \
-             | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
+            "key value [NX | XX | IFEQ old | IFNE old | IFDEQ digest | IFDNE digest | IFREV revision] \
+             [GET | REV] [LEASE lease] [EX seconds | PX milliseconds | EXAT unix-time-seconds \
+             | PXAT unix-time-milliseconds | KEEPTTL]",
             "Set the string value of a key",
             "`OK`, or nil if a condition fails; with GET, the old value or nil.",
         )
