@@ -37,7 +37,7 @@ use_small_sizes() { export RAFTKV_BACKLOG=15000 RAFTKV_JOBS=1000 RAFTKV_MIGRATIO
 
 # A newer Clippy finds new warnings. The workflows in .github name the same version.
 use_pinned_rust() {
-  local version=1.95.0
+  local version=1.100.1
   if cargo "+$version" clippy --version >/dev/null 2>&1 ||
     rustup toolchain install "$version" --profile minimal -c clippy -c rustfmt; then
     export RUSTUP_TOOLCHAIN=$version
@@ -129,10 +129,6 @@ install_python_tools() {
   [ -x target/ci-python/bin/pip ] || python3 -m venv target/ci-python
   hash -r
   pip install -q -c .ci/constraints.txt -r tests/acceptance/requirements.txt -r .ci/requirements.txt
-}
-
-install_nightly() {
-  rustc +nightly --version >/dev/null 2>&1 || rustup toolchain install nightly --profile minimal
 }
 
 install_node_packages() {

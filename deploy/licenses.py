@@ -142,11 +142,12 @@ def standard_library_crates() -> set[tuple[str, str]]:
     # Only test harnesses and procedural macros link these.
     unused = ("libtest-", "libgetopts-", "libproc_macro-", "librustc_literal_escaper-")
     folder = Path(run("rustc", "--print=target-libdir"))
+    source_path = re.compile(rb"/cargo/registry/\w+/([\w-]+)-(\d[\d.]+)/")
     found = {
         (name.decode(), version.decode())
         for path in [*folder.glob("*.rlib"), *folder.glob("*.rmeta")]
         if not path.name.startswith(unused)
-        for name, version in re.findall(rb"/rust/deps/([\w-]+)-(\d[\d.]+)/", path.read_bytes())
+        for name, version in source_path.findall(path.read_bytes())
     }
     if not found:
         raise MissingLicence(f"the libraries in {folder} name no crates; use an official toolchain")

@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 90
     # The scripts install Debian packages, and the tests use mounts, network namespaces and io_uring.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v6

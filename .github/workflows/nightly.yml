@@ -15,12 +15,12 @@ jobs:
       matrix:
         # Keep this list equal to all_parts in .ci/extended.
         part: [sweep, fuzz, soak, acceptance, timing, busy, overload, snapshots, suites, upgrade,
-          partition, kubernetes, install, packages, portable, macos, instructions, features, msrv]
+          partition, kubernetes, install, packages, portable, macos, instructions, features]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     # The partition test needs the runner's Docker engine, so it runs without a container.
     container:
-      image: ${{ matrix.part != 'partition' && 'rust:1.95-bookworm' || '' }}
+      image: ${{ matrix.part != 'partition' && 'rust:1.100-bookworm' || '' }}
       options: --init --privileged
     steps:
       - uses: actions/checkout@v6

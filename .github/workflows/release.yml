@@ -12,7 +12,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Docker's default filter denies io_uring, so the profile would cover the wrong storage engine.
       options: --init --security-opt seccomp=unconfined
     steps:

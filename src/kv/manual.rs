@@ -22,7 +22,7 @@ pub fn entry(name: &str) -> Option<&'static Entry> {
 
 /// The entry of every command that a client can run, in table order.
 pub const ENTRIES: &[Entry] = {
-    const FOUND: ([Entry; SPECS.len()], usize) = {
+    static FOUND: ([Entry; SPECS.len()], usize) = {
         let mut entries = [Entry { name: "", replies: "", errors: "", differs: "" }; SPECS.len()];
         let (mut count, mut specs) = (0, SPECS.as_slice());
         while let [spec, rest @ ..] = specs {

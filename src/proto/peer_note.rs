@@ -239,7 +239,7 @@ impl<'a> PeerNote<'a> {
 
     /// Returns `None` for a note that is unknown or malformed.
     pub fn decode(encoded: &'a [u8]) -> Option<Self> {
-        let args: SmallVec<[&[u8]; 3]> = decode_args(encoded)?.iter().collect();
+        let args: SmallVec<&[u8], 3> = decode_args(encoded)?.iter().collect();
         Some(match args[..] {
             [b"alive", fields] => Self::Alive(Alive::decode(fields)?),
             [b"synced", term, index] => {

@@ -73,7 +73,7 @@ impl<'a> UploadStep<'a> {
     /// Returns `None` if the arguments are malformed.
     pub fn decode(args: Args<'a>) -> Option<UploadStep<'a>> {
         let (header, []) = args.get(0)?.as_chunks() else { return None };
-        let header: SmallVec<[u64; 8]> = header.iter().copied().map(u64::from_le_bytes).collect();
+        let header: SmallVec<u64, 8> = header.iter().copied().map(u64::from_le_bytes).collect();
         if let [3, bytes] = header[..] {
             return Some(UploadStep::Limit(bytes.try_into().ok()?));
         }

@@ -277,7 +277,7 @@ fn majority_value<'a, T: Ord + Copy>(
     value: &impl Fn(ServerId) -> T,
 ) -> Option<T> {
     // This runs several times in each turn, so the usual cluster sizes need no allocation.
-    let mut values: SmallVec<[T; 8]> = voters.map(|member| value(member.id)).collect();
+    let mut values: SmallVec<T, 8> = voters.map(|member| value(member.id)).collect();
     values.sort_unstable();
     // Of 2f+1 or 2f+2 sorted values, f+1 or f+2 are at least the one at this position.
     let last = values.len().checked_sub(1)?;

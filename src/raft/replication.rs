@@ -157,7 +157,7 @@ impl Raft {
                 leading.rounds_sent.push_back((leading.read_round, now));
             }
         }
-        let mut outdated = SmallVec::<[ServerId; 8]>::new();
+        let mut outdated = SmallVec::<ServerId, 8>::new();
         for (id, progress) in &leading.followers {
             if progress.next_index <= self.log.last_index()
                 || progress.is_installing()

@@ -15,7 +15,7 @@ macro_rules! variants {
 }
 
 macro_rules! fields {
-    ($type:ident: $($name:ident)* $(; $rest:tt)?) => { let _ = |$type { $($name: _,)* $($rest)? }: $type| {}; };
+    ($type:ident: $($name:ident)* $(; $rest:tt)?) => { let _ = |$type { $($name,)* $($rest)? }: $type| { $(let _ = $name;)* }; };
 }
 
 const _: () = {

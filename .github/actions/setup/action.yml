@@ -11,4 +11,4 @@ runs:
         init-shell: none
     - uses: actions/setup-node@v6
       with:
-        node-version: 20
+        node-version: 26

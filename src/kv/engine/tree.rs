@@ -325,6 +325,7 @@ impl TreeNode {
         if let Some(fence) = branch.children[child].relocate(key, budget) {
             return Some(fence);
         }
+        #[expect(clippy::drain_collect, reason = "the new allocation is what moves them")]
         if child == 0 {
             branch.heads = branch.heads.clone();
             branch.fences = branch.fences.drain(..).collect();

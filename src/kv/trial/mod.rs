@@ -241,7 +241,7 @@ impl Trial {
         }
         self.begin_entry(&mut machine.store, entry);
         self.note_entry(machine, entry);
-        let batch = Some(&entry.payload).filter(|_| entry.kind == EntryKind::Batch);
+        let batch = (entry.kind == EntryKind::Batch).then_some(&entry.payload);
         let batch = batch.and_then(|payload| Batch::decode(payload));
         let is_within = |machine: &StateMachine| !machine.store.work().is_over(until);
         batch.filter(|batch| self.gateways.admit(batch.id) == Verdict::Apply).is_none_or(|batch| {

@@ -127,7 +127,7 @@ impl Frontend {
             return;
         }
         client.profile.active = now;
-        let resolved: SmallVec<[Resolved<'_>; 1]> = run
+        let resolved: SmallVec<Resolved<'_>, 1> = run
             .clone()
             .map(|position| resolve(batch, position, backend.replica.panics()))
             .collect();

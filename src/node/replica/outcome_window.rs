@@ -49,8 +49,8 @@ impl OutcomeWindow {
             return;
         }
         self.in_flight_bytes += bytes;
-        if self.turns.back().is_some_and(|last| last.at == now) {
-            bytes += self.turns.pop_back().expect("just seen").bytes;
+        if let Some(last) = self.turns.pop_back_if(|last| last.at == now) {
+            bytes += last.bytes;
         }
         let in_flight_bytes = self.in_flight_bytes;
         self.turns.push_back(Appended { at: now, last_index: index, bytes, in_flight_bytes });

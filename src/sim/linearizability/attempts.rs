@@ -25,7 +25,7 @@ impl Search<'_> {
         let length = ATTEMPT_STEPS.max(STEPS_EACH * self.answers() as u64);
         for attempt in 0u64.. {
             // Luby's sequence without its repetitions: 1, 1, 2, 1, 4, 1, 2, 1, 8 ...
-            let unit = if attempt == 0 { 1 } else { attempt & attempt.wrapping_neg() };
+            let unit = if attempt == 0 { 1 } else { attempt.isolate_lowest_one() };
             let is_last = left <= all / 2;
             let given = if is_last { left } else { left.min(unit * length) };
             self.jitter = (attempt > 0 && !is_last).then(|| Jitter::new(attempt));

@@ -83,7 +83,12 @@ impl Command {
             (b"append", [key, tail]) => Command::Append { key: own(key), tail: own(tail) },
             (b"strlen", [key]) => Command::Strlen { key: own(key) },
             (b"mset", [_, _, ..]) if words.len() % 2 == 0 => Command::MSet {
-                pairs: words.chunks_exact(2).map(|pair| (own(pair[0]), own(pair[1]))).collect(),
+                pairs: words
+                    .as_chunks()
+                    .0
+                    .iter()
+                    .map(|[key, value]| (own(key), own(value)))
+                    .collect(),
             },
             (b"mget", [_, ..]) => Command::MGet { keys: all(words) },
             (b"txn", words) => Command::Transaction(Transaction::from_words(words)?),

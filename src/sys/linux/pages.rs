@@ -145,7 +145,7 @@ unsafe fn give(pointer: *mut u8, bytes: usize) {
     // SAFETY: the caller's promise is passed on.
     if with_heap(|heap| unsafe { heap.give(pointer.addr(), bytes) }).is_none() {
         let returned = ptr::with_exposed_provenance_mut::<Returned>(pointer.addr());
-        let _ = RETURNED.fetch_update(Ordering::Release, Ordering::Relaxed, |next| {
+        let _ = RETURNED.try_update(Ordering::Release, Ordering::Relaxed, |next| {
             // SAFETY: the smallest slot fits the header, and no other thread sees it yet.
             unsafe { returned.write(Returned { next, bytes }) };
             Some(returned)

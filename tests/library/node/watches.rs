@@ -287,7 +287,7 @@ fn write(cluster: &mut Cluster, writers: &[Connection], number: u64) {
         0 => vec![format!("APPEND journal {number};")],
         1 => vec![format!("MSET a{} {number} b {number}", number % 7)],
         2 => vec![format!("SET a{} {number} PX 50", number % 7)],
-        3 => vec![format!("DEL a{}", number % 7), format!("INCR counter")],
+        3 => vec![format!("DEL a{}", number % 7), "INCR counter".into()],
         _ => vec!["MULTI".to_owned(), format!("SET c {number}"), "DEL b".into(), "EXEC".into()],
     };
     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();

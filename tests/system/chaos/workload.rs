@@ -311,7 +311,7 @@ fn learn(seen: &mut BTreeMap<String, String>, args: &[String], reply: &Reply) {
         (["CAS", key, _, new], Reply::Integer(1)) => drop(know(key, new)),
         (["SET", key, value], _) => drop(know(key, value)),
         (["MSET", pairs @ ..], _) => {
-            pairs.chunks_exact(2).for_each(|pair| drop(know(pair[0], pair[1])));
+            pairs.as_chunks().0.iter().for_each(|[key, value]| drop(know(key, value)));
         }
         (["MGET", keys @ ..], Reply::Array(values)) => {
             for (key, value) in keys.iter().zip(values) {

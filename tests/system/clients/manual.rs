@@ -55,20 +55,24 @@ fn rust_programs_of_the_documentation_run() {
         source = source.replace(&format!("\"127.0.0.1:{port}\""), &format!("{:?}", node.client));
     }
 
-    let libraries = std::env::current_exe().unwrap().parent().unwrap().to_owned();
+    // Cargo writes each artifact to build/PACKAGE/HASH/out.
+    let build = Path::new(env!("CARGO_BIN_EXE_raftkvd")).with_file_name("build");
+    let outputs = |package| files(package).map(|unit| unit.join("out")).filter(|out| out.is_dir());
     let is_raftkv = |name: &str| name.starts_with("libraftkv-") && name.ends_with(".rlib");
-    let library = files(&libraries)
+    let library = outputs(build.join("raftkv"))
+        .flat_map(files)
         .filter(|path| is_raftkv(&path.file_name().unwrap().to_string_lossy()))
         .max_by_key(|path| path.metadata().unwrap().modified().unwrap())
         .unwrap();
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     fs::write(folder.path().join("manual.rs"), source).unwrap();
+    let dependencies = files(&build).flat_map(outputs);
     succeeds(
         Command::new("rustc")
             .current_dir(&folder)
             .args(["--edition=2024", "-Dwarnings", "manual.rs"])
             .arg(format!("--extern=raftkv={}", library.display()))
-            .arg(format!("-Ldependency={}", libraries.display())),
+            .args(dependencies.map(|out| format!("-Ldependency={}", out.display()))),
     );
     succeeds(&mut Command::new(folder.path().join("manual")));
 }

@@ -368,7 +368,7 @@ fn usage_problem(arguments: &Arguments, is_import: bool, selected: Option<u8>) -
     }
     let touches_keys =
         !arguments.abort && !arguments.users && !arguments.finish && !arguments.verify;
-    let selected = selected.or(Some(connector().database()).filter(|_| touches_keys));
+    let selected = selected.or(touches_keys.then_some(connector().database()));
     let database = selected.filter(|it| *it > 0 && !arguments.url.ends_with(&format!("/{it}")))?;
     let advice = match arguments.file() {
         Some(_) => format!("a file has all databases, so do not select database {database}"),

@@ -18,8 +18,9 @@ fn items(value: Value) -> Vec<Value> {
 /// A field of an `XINFO` map; `None` if it is nil or this server version lacks it.
 fn field(map: &Value, name: &str) -> Option<Vec<u8>> {
     let Value::Array(items) = map else { return None };
-    flatten(items.chunks_exact(2).find(|pair| pair[0] == Value::Bulk(name.into()))?[1].clone())
-        .pop()
+    let [_, value] =
+        items.as_chunks().0.iter().find(|[key, _]| *key == Value::Bulk(name.into()))?;
+    flatten(value.clone()).pop()
 }
 
 /// Parses a stream ID into its two numbers, by which IDs sort.

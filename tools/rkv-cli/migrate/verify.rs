@@ -238,7 +238,11 @@ fn comparable(mut item: Item, now_ms: i64) -> Option<Item> {
         match &mut command[..] {
             // Each field gets its own command, so that an expired one does not shift the others.
             [name, _, pairs @ ..] if name == b"HSET" => {
-                let live = pairs.chunks_exact_mut(2).filter(|pair| !expired.contains(&pair[0]));
+                let live = pairs
+                    .as_chunks_mut()
+                    .0
+                    .iter_mut()
+                    .filter(|[field, _]| !expired.contains(field));
                 commands.extend(live.map(|pair| pair.iter_mut().map(std::mem::take).collect()));
                 continue;
             }

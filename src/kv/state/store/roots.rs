@@ -154,7 +154,7 @@ impl Store {
     pub(crate) fn watched_revision(&self, stored: &[u8]) -> Revision {
         self.work.touch(0);
         let Some(record) = self.find(stored) else { return Revision::ZERO };
-        let root = Some(record.value).filter(|_| record.is_collection());
+        let root = record.is_collection().then_some(record.value);
         match root.and_then(|root| RootHeader::pair(root, RootHeader::HAS_WATCHED)) {
             Some([watched, own]) if own == untagged(record.revision).0 => Revision(watched),
             _ => untagged(record.revision),

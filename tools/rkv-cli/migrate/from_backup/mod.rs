@@ -220,7 +220,7 @@ pub fn run(
     let databases = (0..limits::DATABASES).filter(|database| db.is_none_or(|db| db == *database));
     let total: usize = databases.clone().map(|database| import.keys(database).count()).sum();
     if total == 0 {
-        check_prune(arguments, Some(EMPTY_SOURCE).filter(|_| !dry_run))?;
+        check_prune(arguments, (!dry_run).then_some(EMPTY_SOURCE))?;
         import.report.problem("the backup has no matching key at that point");
     }
     if is_whole {

@@ -84,7 +84,7 @@ impl Point {
         const DIGITS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let bits = interleave(cell(self.longitude, MAX_LONGITUDE), cell(self.latitude, 90.0));
         let digit = |at: u32| DIGITS[(bits >> (2 * BITS - 5 * at)) as usize % DIGITS.len()];
-        (1..=10).map(digit).chain([b'0']).collect()
+        (1..=10).map(digit).chain(*b"0").collect()
     }
 
     fn meters_north_or_south(self, other: Point) -> f64 {
