@@ -321,9 +321,14 @@ class Tunnel:
                 near, head = listener.accept()[0], b""
                 while not head.endswith(b"\r\n\r\n") and (byte := near.recv(1)):
                     head += byte
-                self.hosts.append(head.split()[1].decode())
-                near.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+                method, target, _ = head.decode().split(maxsplit=2)
                 far = socket.create_connection((HOST, self.port))
+                if method == "CONNECT":
+                    self.hosts.append(target)
+                    near.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+                else:
+                    self.hosts.append(f"{urlsplit(target).hostname}:{urlsplit(target).port or 80}")
+                    far.sendall(head)
                 for pair in ((near, far), (far, near)):
                     threading.Thread(target=self.copy, args=pair, daemon=True).start()
 

@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -97,6 +98,8 @@ class Server(ThreadingHTTPServer):
             disable_nagle_algorithm = True
 
             def serve(self):
+                # A request that has come through an HTTP proxy has the whole URL.
+                self.path = re.sub(r"^http://[^/]*", "", self.path)
                 self.body = self.rfile.read(int(self.headers.get("content-length", 0)))
                 if not (reply := answer(self)):
                     self.close_connection = True
