@@ -149,7 +149,7 @@ impl Node {
         if is_new_copy || replica.raft().membership().members().len() > 1 {
             replica.raft_mut().await_members(now.after(crate::limits::SOLO_BOOTSTRAP_DELAY));
         }
-        if config.is_standalone && crate::config::is_loopback(&config.own().peer) {
+        if config.is_standalone && may_bootstrap && crate::config::is_loopback(&config.own().peer) {
             replica.raft_mut().bootstrap_at_once(now);
         }
         // A snapshot from a newer release may have sections that this one cannot load.
