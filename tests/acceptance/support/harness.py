@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import socket
 import ssl
@@ -9,6 +10,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
@@ -16,6 +18,13 @@ ROOT = Path(__file__).resolve().parents[3]
 BIN = Path(os.environ.get("RAFTKV_BIN") or ROOT / "target/release").resolve()
 # The environment in which Node.js finds the packages that .ci/run installs.
 NODE_ENV = {"NODE_PATH": str(ROOT / "target/ci-node/node_modules"), **os.environ}
+
+
+@cache
+def recorded_ports() -> set[int]:
+    """The ports that the fixtures name. A node that starts from one dials them, so no test may use them."""
+    files = (path for path in (ROOT / "tests/fixtures").rglob("*") if path.is_file())
+    return {int(port) for path in files for port in re.findall(rb"127\.0\.0\.1:(\d{5})", path.read_bytes())}
 
 
 def is_enabled(variable: str) -> bool:
@@ -342,7 +351,8 @@ class Cluster(ExitStack):
         holder = self.enter_context(socket.socket())
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         holder.bind((HOST, 0))
-        return int(holder.getsockname()[1])
+        port = int(holder.getsockname()[1])
+        return self.reserve_port() if port in recorded_ports() else port
 
     def start(self) -> "Cluster":
         is_new = not any((node.data / "meta").exists() for node in self.nodes)
