@@ -99,6 +99,10 @@ impl Backend {
     pub(super) fn review_refusal(&mut self) {
         let refusal = self.find_refusal();
         self.health.serves_data = refusal.is_none();
+        // The store enforces a committed fence, but the log must still name it. A node that is
+        // behind may have yet to reach the entry that lifts it.
+        let committed = self.replica.store().fenced_for.filter(|_| !self.replay.is_behind());
+        let refusal = refusal.or(committed.map(NotReady::Fenced));
         self.health.has_logged_refusal &= refusal.is_some();
         let notice = match refusal {
             _ if self.health.has_logged_refusal => return,

@@ -92,6 +92,14 @@ def test_takeover_fence_and_the_way_back(new_cluster):
     assert wait_for("the proxy", lambda: proxy.call("GET", "lock:export")) == b"worker-b"
 
 
+def test_node_that_starts_in_a_fenced_cluster_logs_the_fence(new_cluster):
+    (first, _, absent), other = new_cluster(3).start().nodes, "5c9f7bbb601a01da"
+    absent.kill()
+    wait_for("the fence", lambda: first.call("RAFT", "FENCE", lineage(first), other))
+    absent.start()
+    wait_for_log(absent.log, f"{FENCED} in favour of lineage {other}")
+
+
 def test_fence_and_unfence_outlast_restarts_and_snapshots(new_cluster):
     regions = Regions(new_cluster, 3, settings=SMALL_LOG)
     home, learner = regions.home, regions.learner
