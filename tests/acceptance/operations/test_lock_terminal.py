@@ -59,11 +59,21 @@ class Shell(Terminal):
         cleanup.callback(self.kill_session)
         self.expect("ready 0")
 
-    def kill_session(self):
+    def session(self):
         for path in Path("/proc").glob("[0-9]*"):
             with suppress(ProcessLookupError):
                 if os.getsid(int(path.name)) == self.process.pid:
-                    os.kill(int(path.name), signal.SIGKILL)
+                    yield int(path.name)
+
+    def kill_session(self):
+        for pid in self.session():
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    def is_idle(self):
+        """Whether all processes sleep. The shell is read last, so it has seen what the others did."""
+        stats = (Path(f"/proc/{pid}/stat") for pid in [*self.session(), self.process.pid])
+        return all(it.read_text().rpartition(") ")[2][0] == "S" for it in stats)
 
     def enter(self, keys, output):
         self.screen = ""
@@ -176,6 +186,8 @@ def test_prompt_of_a_suspended_script_leaves_the_input_to_the_shell(either):
 def test_ctrl_z_does_not_leave_the_job_suspended(shell, pipeline):
     shell.start(f"$WRAPPER ./ask {pipeline}")
     shell.enter("\x1a", "^Z")
+    # If the job ended before bash saw `cat` continue, bash would report it as stopped.
+    wait_for("the job to continue", shell.is_idle)
     shell.enter("May\n", "answer=May")
     shell.expect("ready 0")
 
