@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Builds the image from local binaries, without pulling anything.
+# Builds the image from local binaries, without pulling anything. Except on Debian and Ubuntu, it
+# copies this machine's CA bundle, with any private CAs, unless IMAGE_CA_BUNDLE names another.
 #
 # Usage: [RAFTKV_BIN=DIR] [IMAGE_CA_BUNDLE=FILE] deploy/build-image.sh [TAG]
 set -euo pipefail

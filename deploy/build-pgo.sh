@@ -10,6 +10,7 @@
 # It needs `rustup component add llvm-tools`. The profile comes from a short run of bench/run, which
 # names each workload that it skips for lack of a program. Code that no workload runs gains nothing,
 # so install BullMQ, Valkey and wrk first; see docs/BENCHMARKS.md.
+# No workload covers TLS or the proxy.
 set -euo pipefail
 # shellcheck source=deploy/common.sh
 source "$(dirname "$0")/common.sh"

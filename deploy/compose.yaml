@@ -6,6 +6,7 @@
 #                                     compose-init.sh sets both. The nodes refuse to serve without them.
 #   RAFTKV_AUTH_PROTECTED_MODE=false  Serve without them, to any container that can connect.
 #   PORT_PREFIX                       Replaces the leading 7. Put the same ports in compose.toml.
+#   BACKUP_KEEP, BACKUP_OPTIONS       The backup's retention, and its other options.
 
 # An empty variable counts as unset, which leaves the setting to compose.toml.
 x-environment: &environment
@@ -78,6 +79,7 @@ services:
     # The image's health check is for a node.
     healthcheck: {disable: true}
   # Continuous backup. Start it with: docker compose --profile backup up -d
+  # With that profile, `down -v` deletes the backup too.
   backup:
     <<: *node
     profiles: [backup]

@@ -1,4 +1,16 @@
-# Spreads keys over two raftkv clusters. See docs/DEPLOYMENT.md for what that gives up.
+# Spreads keys over two raftkv clusters. With twemproxy 0.5.0, you give up the following:
+#
+# - Transactions, leases, Pub/Sub, blocking commands, streams, field TTLs, RENAME, MSETNX, FCALL,
+#   SCRIPT, SCAN, KEYS, SELECT, INFO and other unsupported commands close the connection.
+# - MGET, MSET and DEL are not atomic. Other commands run on the first key's cluster, and give wrong
+#   results without an error if another key belongs elsewhere. Keep such keys together with a hash
+#   tag, as in {user1}:cart.
+# - Clients must use RESP2 and send no library name; redis-py 8 needs protocol=2, driver_info=None.
+#   rkv-cli cannot connect.
+# - OOM or LOADING becomes a generic ERR for all commands in flight to that cluster, and such a
+#   write may have been applied.
+# - All clients and clusters share one password, without TLS.
+# - Nothing moves keys when you add a cluster, and there is no consistent snapshot of all clusters.
 #
 #   nutcracker -c deploy/twemproxy.yml -a 127.0.0.1 -o /dev/stderr -p /tmp/nutcracker.pid
 raftkv:

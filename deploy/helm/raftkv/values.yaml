@@ -31,7 +31,8 @@ quorumGuard:
   # `helm upgrade` reads the pods, and refuses such a rollout.
   check: true
   # A cluster-wide ValidatingAdmissionPolicy pauses it. `auto` adds one only where Helm cannot read the
-  # pods, as under `helm template` and Argo CD, and only for Kubernetes 1.30 or later.
+  # pods, as under `helm template` and Argo CD, and only for Kubernetes 1.30 or later. To remove it under
+  # `kubectl apply`, delete the policy and its binding, which are both named NAME-quorum.NAMESPACE.
   admissionPolicy: auto
 # Lets the upgrade to this revision of the release pass although it harms the running cluster.
 # The refusal gives the number.
@@ -54,12 +55,13 @@ settings:
 # For a new cluster, Helm generates the Secrets that are not named here: NAME-password, and
 # NAME-peer-tls, whose certificate only the peers use. `helm template` and Argo CD need both names.
 auth:
-  existingSecret: ""  # A Secret with the password.
+  existingSecret: ""  # A Secret with the password, which the backups and the ServiceMonitor use too.
   existingSecretPasswordKey: ""  # Its key. Defaults to `password`.
 tls:
   # A Secret with `tls.crt`, `tls.key` and `ca.crt`. Unless its name is NAME-peer-tls, clients need
   # TLS too; settings.tls.client and settings.tls.http change that.
   existingSecret: ""
+  # Admit only clients with a certificate. The chart then needs no password.
   requireClientCertificates: false
 
 persistence:
@@ -157,9 +159,10 @@ restore:
   source: ""
   # The claim to mount at /backup. Defaults to that of the continuous backup.
   claim: ""
-  # For an encrypted backup: a Secret whose `key.txt` has the private keys.
+  # For an encrypted backup: a Secret whose `key.txt` has the private keys. Delete it afterwards.
   identitySecret: ""
-  # Further arguments of `raftkvd snapshot restore`, such as --before-revision=187.
+  # Further arguments of `raftkvd snapshot restore`, such as --before-revision=187. A backup of a
+  # release with another name or namespace needs --other-cluster.
   options: []
   # Only check the source, with `raftkvd snapshot inspect`.
   inspect: false

@@ -213,7 +213,8 @@ fn rewrite(
     Ok((end.records, header.revision))
 }
 
-/// With `is_cluster`, only the node with the lowest ID gets the data.
+/// With `is_cluster`, only the node with the lowest ID gets the data, so every node's configuration
+/// must list the same nodes.
 fn restore_into(
     (source, header): (Source, SnapshotHeader),
     is_cluster: bool,

@@ -1,4 +1,4 @@
-"""The twemproxy example, with only its ports changed, and the limits that DEPLOYMENT.md lists."""
+"""The twemproxy example, with only its ports changed, and the limits that its header lists."""
 
 import re
 import shutil
