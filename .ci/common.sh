@@ -1,5 +1,18 @@
 # shellcheck shell=bash
 # Functions shared by the scripts in .ci. Source it from the repository root.
+#
+# The scripts install their tools on Debian. They disable the services of those packages, and none
+# starts unless the machine's own policy-rc.d allows it.
+#
+# To update a pinned tool:
+#
+# - For Python packages, install the requirements files in a new environment, and write the output
+#   of `pip freeze` to constraints.txt.
+# - For npm packages, run this in .ci/node:
+#   npm install --package-lock-only --omit-lockfile-registry-resolved --save-exact NAME@VERSION
+# - For Rust, Redis and other programs, edit the version here, in .ci/lint or in .ci/extended.
+#
+# Debian's packages are not pinned, because its archive keeps no older versions.
 
 export PATH="$PWD/target/ci-python/bin:$PATH:$PWD/target/ci-cargo/bin:/usr/sbin:/sbin"
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}

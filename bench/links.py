@@ -2,6 +2,16 @@
 
 The clusters and the links are those of the acceptance tests, so this module needs pytest and requests.
 The limit applies only after the data has been loaded, and never to clients.
+
+The values are random and 10 KB long. The limit covers all that a node sends to its peers together.
+The links have a 2 ms round trip, and the published figures use BBR. One client repeats an INCR
+through the proxy, with pauses of 20 ms.
+
+- A restart lasts from the start of the process until /readyz passes. The rolling restart waits only
+  for that between nodes.
+- The bulk load overwrites 100 MB in one pipeline.
+- The replacement lasts until the new node votes and is ready. It includes the bulk load's log, which
+  Valkey's replica does not receive. Valkey has no AOF, RDB compression or sync delay here.
 """
 
 import random

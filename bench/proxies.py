@@ -1,4 +1,15 @@
-"""Clusters behind `raftkvd proxy` and HAProxy, and the loads that measure what an application sees."""
+"""Clusters behind `raftkvd proxy` and HAProxy, and the loads that measure what an application sees.
+
+- Delays: one client repeats INCR on the leader, so a delay includes an election. Each round has one
+  fault.
+- Round trips: a relay delays both the peer traffic and the proxy's connections to the other two
+  nodes. The figure is a median, and includes the relay's own overhead.
+- Log entries: 200 connections are opened in turn. The baseline is the same load sent directly to the
+  leader.
+- Many connections: half wait in BLPOP on one list, and half push a 100 KB job at the same moment.
+  The workers' node is killed once a third of the jobs have arrived. An error reply, a closed
+  connection, and a lost or repeated job each count as an error.
+"""
 
 import asyncio
 import random

@@ -7,6 +7,9 @@
 //!
 //! With `RAFTKV_TRACE=1`, each command is printed before it runs, and its reply as a comment. That
 //! output is a valid case for `commands/cases.txt`.
+//!
+//! `cargo test --test library fuzz::commands` fails if the grammar never generates a command or a
+//! documented option, or if one never succeeds without a stated reason.
 
 #[path = "commands/choices.rs"]
 mod choices;

@@ -2,6 +2,9 @@
 //!
 //! Every snapshot and every needed log file is read with the code that a restore uses, so a point
 //! that is listed here can be restored, and no other.
+//!
+//! Flushes are found by replaying the log in the server's own state machine, so the list includes
+//! those inside scripts and omits those that were refused.
 
 use std::fmt;
 use std::ops::ControlFlow::{Break, Continue};

@@ -6,6 +6,8 @@
 //! error. Once all clients together exceed `limits.max_client_buffers`, the largest is evicted.
 //!
 //! The node bounds the replies and pushes that it has not handed over yet; see `node/clients/`.
+//! Both bounds are needed: one turn's replies could exhaust the memory before the driver sees them,
+//! and the output that a socket has not accepted can outlast the node's record of its client.
 
 use std::borrow::Cow;
 use std::io::{self, Write};

@@ -8,6 +8,8 @@
 //! The reserve cannot fill up with idle connections, because a new one displaces one of them. Each
 //! port has its own, so that a flood of Redis clients does not displace an HTTP probe. The cost is
 //! that a client learns of the limit with its first command, or after [`PATIENCE`], and not at once.
+//!
+//! A separate administrative port would need another address, certificate and firewall rule.
 
 use std::net::IpAddr;
 use std::time::Duration;

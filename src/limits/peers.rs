@@ -48,7 +48,8 @@ pub const STRAY_LAPSE: Duration = Duration::from_secs(5);
 
 /// How long a sole initial member waits before it bootstraps. If it has lost its disk, the members
 /// of its existing cluster dial it within this time. For the same reason, a node that has just started
-/// waits this long for missing members before it campaigns.
+/// waits this long for missing members before it campaigns. A sole member skips the wait if it has no
+/// list of members and no other host can reach its peer address.
 pub const SOLO_BOOTSTRAP_DELAY: Duration = Duration::from_millis(1600);
 
 // If its machine was down, their last attempt was not refused and must time out first.

@@ -13,6 +13,9 @@
 //! Everything that arrives in a turn thus shares one disk write and one flush per socket. The order
 //! of the steps is fixed in [`turn`], which the simulator also uses; this file implements them as
 //! [`Steps`]. Sockets and WAL writes never block the loop.
+//!
+//! Recording a restarted peer does block the loop, because the record must be durable before that
+//! peer counts. Such restarts are rare.
 
 use std::io::ErrorKind;
 use std::time::Duration;

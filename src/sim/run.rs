@@ -1,6 +1,9 @@
 //! Executes one run: fault injection, healing, then the *convergence* checks.
 //!
 //! Any failed assertion, in a checker or in a node, ends the run with a [`Failure`].
+//!
+//! *convergence*: a healed majority commits within a time bound, keeps its leader and removes expired
+//! keys.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -2,6 +2,10 @@
 //!
 //! This is swarm testing (Groce et al., 2012): a run that omits most kinds of fault reaches states
 //! that a run with all of them never does. The script depends only on the seed.
+//!
+//! In about a quarter of the seeds, `value_bytes` is odd, and nodes upload writes of more than 24 bytes
+//! in parts. In about a sixth, it selects small size limits. A value of 40 KiB is then large, and a
+//! few slow readers exceed `limits.max_client_buffers`.
 
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;

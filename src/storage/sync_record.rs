@@ -11,6 +11,10 @@
 //! The file holds two copies in different blocks. Each is shorter than a sector, and so cannot be torn.
 //! Release 0.7.0 does not update the file, but it does count its boots, which shows that the record is
 //! outdated after a rollback.
+//!
+//! The record is a separate file because a lost block would take a mark inside the log with it. A term
+//! or vote waits for it because a node that cannot prove its vote needs an operator. It also holds a
+//! commit index, from which a node starts, so that it knows its users without a quorum.
 
 use std::path::{Path, PathBuf};
 

@@ -5,6 +5,21 @@ RAFTKV_OLD_BIN is the directory of the previous release's binaries, for the upgr
 RAFTKV_FROM_SNAPSHOT=1 makes new nodes save a snapshot and restart before a test uses them.
 RAFTKV_PRODUCT_DEFAULTS=1 gives nodes the product's election timeout and memory limit.
 RAFTKV_STOPWATCH=1 does so too, and enables the assertions that something was fast.
+RAFTKV_FULL_SIZE=1 also runs bulk loads, catch-ups and replays with large data and stricter time
+limits. It needs a quiet machine with BBR, because TCP does not otherwise fill a link with 1% loss.
+
+`install_acceptance_tools` in .ci/common.sh lists the programs that the tests use. Some need more:
+
+- Client libraries and job queues need requirements-libraries.txt, and the packages of .ci/node in
+  NODE_PATH.
+- Comparisons with Redis need the path of Redis 7.4 in REDIS_SERVER, and that of 8.4 or later in
+  REDIS8_SERVER. Migrations also need REDIS6_SERVER and VALKEY_SERVER.
+- Backups need age, zstd and GNU time. For S3, RCLONE names rclone and WEED names SeaweedFS.
+- Panics and counted work need binaries with the feature `testing`, such as those that `cargo test`
+  leaves in target/debug.
+- Full disks, memory cgroups, file ownership, network faults, interrupted recoveries and slow
+  replays need root, ip, nft, /dev/net/tun and strace.
+- test_bounds.py needs 10,000 file descriptors.
 """
 
 import fcntl

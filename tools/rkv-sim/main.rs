@@ -3,6 +3,21 @@
 //! The simulator is `raftkv::sim`; this tool adds arguments, threads and the summary. Exit codes: 0
 //! for success; 1 if a run failed, a fault was never injected or a mutation survived; 2 for bad
 //! usage.
+//!
+//! These commands show the lines that the simulator reaches. They need `llvm-profdata` and `llvm-cov`
+//! of the LLVM version that `rustc -vV` prints. They use one thread per process, because threads
+//! contend for the counters. For totals, replace `llvm-cov show` with `llvm-cov report`.
+//!
+//! ```sh
+//! export CARGO_TARGET_DIR=$PWD/target/coverage RUSTFLAGS=-Cinstrument-coverage
+//! export LLVM_PROFILE_FILE=$CARGO_TARGET_DIR/%m.profraw
+//! sim=$CARGO_TARGET_DIR/debug/rkv-sim
+//! cargo build --features testing --bin rkv-sim && rm -f "$CARGO_TARGET_DIR"/*.profraw
+//! "$sim" --no-coverage --jobs 1 --seeds 0..160
+//! for script in tests/library/sim/*.script; do "$sim" --script "$script"; done
+//! llvm-profdata merge -o "$sim.profdata" "$CARGO_TARGET_DIR"/*.profraw
+//! llvm-cov show "$sim" -instr-profile "$sim.profdata" src/proxy src/failover src/raft
+//! ```
 
 #[macro_use]
 #[path = "../common/output.rs"]

@@ -8,6 +8,9 @@
 //!
 //! *watch-aborts* uses the same positions: no watched key is written between `WATCH` and an `EXEC`
 //! that runs.
+//!
+//! *reply-matches* ignores what depends on the client's node: `SCAN` cursors, `RANDOMKEY`, the count
+//! of `PUBLISH`, remaining TTLs and stale reads.
 
 use super::Checkers;
 use super::replay::{Log, Replay};

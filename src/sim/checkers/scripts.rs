@@ -4,6 +4,9 @@
 //! leader ran the script on a wrong state. The reference store therefore runs each committed script
 //! again, with the configured limits, and must get the same reply and the same writes. The leader
 //! supplies the arguments and the reply that it has left out of the log.
+//!
+//! The check skips scripts that use `math.random`, were killed, or were refused for memory or disk
+//! space.
 
 use std::time::Duration;
 

@@ -3,6 +3,8 @@
 //! They take locks and leases, run optimistic transactions on keys that the others create and delete,
 //! publish and subscribe, cache what they read, and change passwords. They are visitors, so each reply
 //! is also checked against the committed log. Their keys start with `c:`.
+//!
+//! *lease-kept*: a write that keeps a key's TTL keeps its lease.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
 //! The lifecycle of a simulated process: startup from disk, shutdown, kills and fatal faults.
+//!
+//! *fail-stop*: a node stops after a disk error, and does not serve from corrupt files.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -8,6 +8,9 @@
 //! With either engine, a scrub reads on a thread of its own, so that a sector that takes the disk
 //! seconds to read delays no write. It does delay the reading of snapshots for followers.
 //! Another thread reserves the space of new segments, and writes the sync record.
+//!
+//! On two-core virtual machines, short scheduler slices for the WAL thread gave no measurable gain.
+//! Nor did writing the WAL through io_uring on a disk without FUA.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -3,6 +3,9 @@
 //! Syncing previously written space needs no metadata update. The work runs in small non-blocking
 //! steps; a WAL write waits only for a fill that overlaps it. A full disk is reported through
 //! [`DiskSpace`](crate::types::DiskSpace), not as an error.
+//!
+//! Old segments are not recycled, because recovery relies on zeros after the log's end, so they would
+//! need zeroing too.
 
 use std::path::PathBuf;
 

@@ -5,6 +5,19 @@
 //! allocate little and use the C allocator. When one of them frees memory of the heap, it puts the
 //! allocation on a list that the loop empties every turn. Large I/O buffers come from
 //! [`super::huge_pages`]. Linking the library does not install this allocator.
+//!
+//! The heap reserves address space of twice the machine's RAM, which uses no memory. It keeps freed
+//! pages for about a second, which avoids page faults on every large batch, and it keeps about 0.3%
+//! of its peak size until a restart.
+//!
+//! These alternatives did not pay off on two-core virtual machines:
+//!
+//! | Change | Measured effect |
+//! |---|---|
+//! | Huge pages for the store | Throughput within noise; clearing them takes a third of startup CPU time |
+//! | jemalloc or mimalloc | 5–7% faster pipelined SETs, but 15–17% more memory, which stays resident after `FLUSHALL` |
+//! | A stack of recently freed slots for each size class | About 1% less CPU time for BullMQ; the cache misses move from the allocator to Lua |
+//! | Separate spans for Lua | No measurable change for BullMQ |
 #![allow(unsafe_code, reason = "allocators are an unsafe interface")]
 
 use std::alloc::{GlobalAlloc, Layout, System};

@@ -1,4 +1,7 @@
-"""No command needs unbounded memory or superlinear time, and the memory limit is deterministic."""
+"""No command needs unbounded memory or superlinear time, and the memory limit is deterministic.
+
+RAFTKV_CROWD is the number of blocked clients (default: 9,000).
+"""
 
 import os
 import random

@@ -3,6 +3,8 @@
 //! Time is simulated: each pause that a script offers counts as a fixed time. That cannot reveal a
 //! loop without a pause, so the number of pauses is recorded too. With `RAFTKV_STOPWATCH=1`, times
 //! are this thread's CPU time instead, and the data is larger.
+//!
+//! `RAFTKV_LUA_MIB` sets the size of the data.
 #![cfg(feature = "lua")]
 
 use std::cell::Cell;

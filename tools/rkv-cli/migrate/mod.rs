@@ -37,6 +37,10 @@
 //! The costs are that only one group is in flight at a time, that the source must produce a
 //! snapshot for each full copy, and that the snapshot and the unapplied stream need space in a
 //! temporary file.
+//!
+//! During a live import the cluster expires no keys, because a renewal could arrive late. It takes no
+//! other writes because a new full copy would discard them. An RDB file is imported as ordinary
+//! commands, so a collection of any size fits through the log.
 
 mod acl_rules;
 mod copy;

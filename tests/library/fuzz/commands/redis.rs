@@ -3,6 +3,9 @@
 //!
 //! Redis 7.4 is the reference. Separate runs against Redis 8.8 add the newer commands and options.
 //! `differences.rs` has everything that is left out or allowed to differ.
+//!
+//! Set `REDIS_SERVER` and `REDIS8_SERVER` to those programs, and run
+//! `cargo test --test library fuzz::commands::redis -- --ignored`.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
