@@ -27,7 +27,8 @@ pub use sessions::*;
 pub use sizes::*;
 pub use snapshots::*;
 
-/// A key's length in bytes. A longer one is an error reply; the connection stays.
+/// A key's length in bytes. A longer one is an error reply; the connection stays. Keys are kept short
+/// because they are copied into indexes and the change history.
 pub const KEY_BYTES: usize = 64 * 1024;
 
 /// The panics that a node remembers. At the limit, it forgets the oldest.
@@ -115,7 +116,7 @@ pub const VALUE_BYTES: usize = 8 * 1024 * 1024;
 /// The maximum size of an inline command. A longer unterminated line is a protocol error.
 pub const INLINE_BYTES: usize = 64 * 1024;
 
-/// Arguments of one command or transaction. A command with more is refused.
+/// Arguments of one command or transaction, as in Redis 6. A command with more is refused.
 pub const ARGS: usize = 1024 * 1024;
 
 /// The part of [`ARGS`] that an import leaves free for the arguments that it adds to a command.
@@ -133,6 +134,7 @@ pub const ARG_COST_BYTES: usize = 64;
 
 /// The encoded size of a command that every cluster accepts; see also [`LARGE_COMMAND_BYTES`]. It
 /// is below the frame size, so that a batch of one such command always fits an entry and a frame.
+/// It always limits blocking and local commands, because no budget covers their copies.
 pub const COMMAND_BYTES: usize = 12 * 1024 * 1024;
 
 /// A frame's payload in bytes. A larger declared length closes the connection before anything is

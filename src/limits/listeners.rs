@@ -83,7 +83,7 @@ pub const BROADCASTS: usize = 32 * 1024;
 pub const WATCH_CATCH_UP_BYTES: usize = 1024 * 1024;
 
 /// The memory for all watches on a node, each counting [`WATCH_BYTES`] plus its prefix. Further
-/// watches get an error.
+/// watches get an error. This memory is outside `limits.max_memory`.
 pub const WATCHES_BYTES: usize = 32 * 1024 * 1024;
 /// See [`WATCHES_BYTES`].
 pub const WATCH_BYTES: usize = 256;

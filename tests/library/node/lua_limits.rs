@@ -166,6 +166,8 @@ fn every_function_obeys_the_time_limit() {
     check_cases(16, |_| SKIPPED.set(1), "scripts.time_limit_ms");
 }
 
+/// A function may first finish copying or scanning its strings. With strings of 16 MiB, that takes
+/// up to 0.3 s of CPU time in a debug build.
 #[test]
 #[ignore = "slow"]
 fn every_function_obeys_script_kill() {
