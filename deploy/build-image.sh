@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds the image from local binaries, without pulling anything. Except on Debian and Ubuntu, it
-# copies this machine's CA bundle, with any private CAs, unless IMAGE_CA_BUNDLE names another.
+# Builds the image from local binaries, without pulling anything. The image trusts this machine's
+# copy of Mozilla's CA roots, or the certificates in IMAGE_CA_BUNDLE if that is set.
 #
 # Usage: [RAFTKV_BIN=DIR] [IMAGE_CA_BUNDLE=FILE] deploy/build-image.sh [TAG]
 set -euo pipefail
