@@ -92,7 +92,7 @@ impl Node {
 
     /// Whether a script on this node has started and not ended.
     pub(crate) fn runs_script(&self) -> bool {
-        self.frontend.data.runs_script(&self.backend)
+        self.frontend.data.runs_script(&self.backend.replica)
     }
 
     /// Whether an upload or a batch that needs a trial has not reached the log yet.
@@ -134,7 +134,7 @@ impl Node {
     pub fn queues(&self) -> impl Iterator<Item = Queue> {
         let backend = &self.backend;
         self.frontend
-            .queues(backend)
+            .queues(&backend.clients)
             .into_iter()
             .chain(backend.replica.queues())
             .chain(backend.members.queues())

@@ -9,13 +9,13 @@
 mod apply;
 mod auth;
 mod backend;
-mod bulk_limit;
 mod clients;
 mod compaction;
 mod contacts;
 mod effect;
 mod environment;
 mod facts;
+mod flow;
 mod frontend;
 mod housekeeping;
 mod input;
@@ -39,9 +39,9 @@ mod snapshots;
 mod status;
 mod subscriptions;
 mod telemetry;
+mod timers;
 mod trace;
 mod turn;
-mod write_window;
 
 use backend::Backend;
 use backend::repairs::Repairs;

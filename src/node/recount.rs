@@ -51,7 +51,7 @@ impl Node {
     /// The name of something that this node holds only for the sake of clients, if there is any.
     pub(crate) fn held_for_clients(&self) -> Option<&'static str> {
         let backend = &self.backend;
-        let queues = self.frontend.queues(backend).into_iter();
+        let queues = self.frontend.queues(&backend.clients).into_iter();
         let queues = queues.chain(backend.subscriptions.queues()).map(|it| (it.name, it.held > 0));
         let others = [
             ("a connection", backend.clients.len() > 0),

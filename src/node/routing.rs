@@ -253,7 +253,7 @@ impl Node {
         backend.members.peer_up(peer);
         // A link that is replaced within one turn makes Raft forget its leader only briefly.
         if [backend.replica.raft().leader(), self.followed.1].contains(&Some(peer)) {
-            self.frontend.data.resend_all(backend);
+            self.frontend.data.resend_all(&backend.replica);
         }
     }
 
@@ -364,9 +364,13 @@ impl Node {
             PeerNote::Kill { number } => {
                 waits.kills.requested(data, backend, from, number, effects)
             }
-            PeerNote::Killed { number, has_killed } => {
-                waits.kills.answered(&mut waits.timers, backend, number, has_killed, effects)
-            }
+            PeerNote::Killed { number, has_killed } => waits.kills.answered(
+                &mut waits.timers,
+                &mut backend.clients,
+                number,
+                has_killed,
+                effects,
+            ),
             PeerNote::Census(chunk) => {
                 self.frontend.receive_census(backend, now, from, chunk, effects)
             }

@@ -1,6 +1,4 @@
-//! The order of work at the end of a turn, and the deadline for the next one.
-
-use std::time::Duration;
+//! The order of work at the end of a turn.
 
 use super::Node;
 use super::backend::{Backend, notes};
@@ -13,55 +11,6 @@ use crate::raft::Action;
 use crate::types::{DiskSpace, Instant, SnapshotReader};
 
 impl Node {
-    /// When the next `Input::Tick` and `Input::EndOfTurn` are wanted.
-    pub fn deadline(&self, now: Instant) -> Instant {
-        let backend = &self.backend;
-        if backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica)
-            || backend.replica.machine().has_pending_frees()
-            || backend.replica.can_advance_scripts(self.is_store_free())
-            || backend.replica.can_advance_eviction() && !backend.snapshots.is_loading()
-            || backend
-                .replica
-                .raft()
-                .wants_fetch(backend.snapshots.consumed_index(&backend.replica))
-                && !self.has_lost_files()
-        {
-            return Instant::ZERO;
-        }
-        let subscriptions = backend.subscriptions.deadline(backend.has_visible_state());
-        let deadlines = [
-            self.frontend.deadline(backend, self.stopping.has_begun()),
-            backend.replica.raft().deadline(),
-            backend.replica.expiry_deadline(now),
-            backend.members.deadline(&backend.config),
-            backend.snapshots.deadline(&backend.replica),
-            self.stopping.deadline(),
-            self.compactor.deadline(),
-            self.size_keys_at,
-            backend.comparison.deadline(),
-            if self.has_lost_files() { Instant::NEVER } else { backend.scrubber.deadline() },
-        ];
-        deadlines.into_iter().fold(subscriptions, Instant::min)
-    }
-
-    /// Answers the commands that have timed out, or all of them at the end of a shutdown.
-    pub(super) fn time_out(&mut self, now: Instant, effects: &mut Vec<Effect>) {
-        let backend = &mut self.backend;
-        let is_exiting = self.stopping.is_over(now);
-        self.frontend.time_out(backend, now, is_exiting, effects);
-        let timeout =
-            if is_exiting { Duration::ZERO } else { backend.config.client.request_timeout };
-        backend.members.time_out(&mut backend.clients, now, timeout, effects);
-        // These replies may have released parked commands, which are answered in the next turns.
-        if is_exiting
-            && !backend.subscriptions.owes_replies()
-            && !backend.clients.has_scheduled()
-            && !self.frontend.data.has_long_read()
-        {
-            self.stopping.abandon();
-        }
-    }
-
     /// Does the work that this turn's inputs have made possible. Each phase states why it has its
     /// place in the order.
     pub(super) fn end_turn(&mut self, now: Instant, effects: &mut Vec<Effect>) {
@@ -258,12 +207,6 @@ impl Node {
         self.backend.observe_turn(now, effects);
     }
 
-    /// Whether a trial run may hide the store.
-    #[inline]
-    fn is_store_free(&self) -> bool {
-        !self.frontend.data.has_long_read() && !self.backend.snapshots.is_loading()
-    }
-
     /// Resends all pending requests when the leader or the term has changed.
     fn note_leadership(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let backend = &mut self.backend;
@@ -275,7 +218,7 @@ impl Node {
         if backend.replica.raft().is_leader() {
             backend.priorities.note_election(now, follows.0);
         }
-        self.frontend.leader_changed(backend);
+        self.frontend.leader_changed(&backend.replica);
         backend.subscriptions.announce_leader(
             &backend.config,
             &backend.replica,

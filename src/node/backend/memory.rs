@@ -91,9 +91,10 @@ impl Backend {
     pub fn growth_refusal_of(
         &self,
         client: &Client,
+        is_in_session: bool,
         call: CommandArgs<'_>,
     ) -> Option<GrowthRefusal> {
-        self.growth_refusal_for(client).filter(|refusal| {
+        self.growth_refusal_for(client, is_in_session).filter(|refusal| {
             let (store, own) = (self.replica.store(), self.memory_limit());
             let limit = [own, store.memory_limit].into_iter().filter(|it| *it > 0).min();
             *refusal == GrowthRefusal::Disk
@@ -112,12 +113,16 @@ impl Backend {
     /// limit and the client has unapplied writes, which may free memory. It also decides for a
     /// write in a session, which may be a retry of one that has run.
     #[inline]
-    pub fn growth_refusal_for(&self, client: &Client) -> Option<GrowthRefusal> {
+    pub fn growth_refusal_for(
+        &self,
+        client: &Client,
+        is_in_session: bool,
+    ) -> Option<GrowthRefusal> {
         self.growth_refusal().filter(|refusal| {
             let store = self.replica.store();
             let (logged, own) = (store.memory_limit, self.memory_limit());
             let log_decides = client.writing > 0 && logged > 0 && (own == 0 || logged <= own)
-                || client.mark.is_some() && store.is_full();
+                || is_in_session && store.is_full();
             *refusal == GrowthRefusal::Disk || !log_decides || is_on(Mutation::OomIgnoresPipeline)
         })
     }

@@ -8,9 +8,9 @@ use crate::diagnosis::limits::{
     DISK, LIMITS, LargestKeys, MEMORY, SCRIPT_TIME, SESSIONS, Shortage, Usage,
 };
 use crate::diagnosis::quoted;
-use crate::kv::dispatch::{Maintenance, Spec, Task, Trait, during};
+use crate::kv::dispatch::{CommandArgs, Expansion, Maintenance, Spec, Task, Trait, during};
 use crate::kv::largest_keys::Search;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::clients::Client;
 use crate::proto::message::GrowthRefusal;
 use crate::types::{ClientId, Instant};
@@ -64,9 +64,31 @@ fn kill_filters(client: &Client) -> Option<String> {
 }
 
 impl Backend {
-    /// Counts a command that has [`Trait::Allocates`].
+    /// Records what an admitted command needs of the limits that all clients share.
+    #[inline(always)]
+    pub fn note_needs(
+        &mut self,
+        id: ClientId,
+        (command, args): CommandArgs<'_>,
+        is_in_session: bool,
+    ) {
+        if let Some(Expansion::Padding(bytes)) = command.expansion.map(|expansion| expansion(args))
+            && bytes <= scaled(limits::LARGE_VALUE_BYTES) as u64
+        {
+            self.expect_copy(bytes as usize);
+        }
+        if command.has(Trait::Allocates) {
+            self.note_allocation(id, command);
+        }
+        if (is_in_session || command.has(Trait::NamesSession))
+            && self.replica.store().sessions().lacks_space_for_replies()
+        {
+            self.clients.note_shortage(&SESSIONS, id);
+        }
+    }
+
     #[cold]
-    pub fn note_allocation(&mut self, id: ClientId, command: &Spec) {
+    fn note_allocation(&mut self, id: ClientId, command: &Spec) {
         let Some(client) = self.clients.find(id) else { return };
         let opens_session = command.has(Trait::ManagesSessions);
         let name = if opens_session { "session|open" } else { command.name };

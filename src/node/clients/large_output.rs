@@ -207,7 +207,7 @@ mod tests {
         clients.large.memory = 10 * LARGE;
         let id = clients.arrive_at(0);
         for (count, stays) in [(10, true), (10, true), (20, false)] {
-            let origins: Vec<_> = (0..count).map(|_| clients.open_slot(id).unwrap()).collect();
+            let origins: Vec<_> = (0..count).map(|_| clients.open_slot(id, None).0).collect();
             for origin in origins.into_iter().rev() {
                 clients.answer(origin, Reply::Encoded(value.clone()), &mut Vec::new());
             }

@@ -178,7 +178,7 @@ mod tests {
         let (mut clients, effects, bytes) = (Clients::default(), &mut Vec::new(), 30 << 20);
         let [reader, next] = [0, 1].map(|slot| clients.arrive_at(slot));
         assert!(clients.reserve_pop(reader, bytes), "one pop may exceed the budget");
-        let [answered, blocked] = [reader, next].map(|id| clients.open_slot(id).unwrap());
+        let [answered, blocked] = [reader, next].map(|id| clients.open_slot(id, None).0);
         clients.answer(answered, Reply::Bulk(vec![0_u8; bytes].into()), effects);
         assert!(!clients.holds_up_others(reader));
         clients.block(blocked, Event::Data);

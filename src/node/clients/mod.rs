@@ -14,7 +14,6 @@ mod login;
 pub mod numbers;
 mod recount;
 mod retries;
-mod script_window;
 mod shortages;
 mod state;
 pub mod stats;
@@ -31,26 +30,25 @@ use large_output::{LargeOutput, Unsent};
 use large_pops::LargePops;
 pub use large_pops::large_pop_bytes;
 pub use login::{Candidate, Confirmation, Credentials, Login, Source};
-use script_window::ScriptWindow;
 pub use state::{Barrier, Event, Obstacle, State};
 use state::{Parked, ParkedBytes};
 use transaction::Block;
 
 use super::effect::Effect;
 use super::facts::ClientInfo;
+use super::flow::ScriptWindow;
 use super::notices::Notices;
 use super::replies::SILENCE;
 use crate::config::{NotifyFlags, Settings, is_local};
 use crate::diagnosis::limits::UNREAD_MESSAGES;
 use crate::kv::abandoned::{Abandoned, Answered, Digest};
 use crate::kv::acl::Proof;
-use crate::kv::dispatch::{ConnectionSettings, Spec, Trait};
+use crate::kv::dispatch::{CommandArgs, ConnectionSettings, Spec, Trait};
 use crate::kv::resend::invites_resend;
 use crate::kv::state::history::History;
 use crate::kv::state::history::Position;
 use crate::kv::state::scope::Scope;
 use crate::limits::{self, scaled};
-use crate::proto::frame::SessionMark;
 use crate::proto::proxy::{EXECUTED, LinkName, Note};
 use crate::proto::reply::{Protocol, Reply};
 use crate::types::{ClientId, Instant, LogIndex};
@@ -93,10 +91,6 @@ pub struct Client {
     pub last_write: LogIndex,
     /// The outcome of its last read barrier, and how many more commands that barrier covers.
     pub barrier: Option<(Barrier, usize)>,
-    /// The read index of the barrier that its current command has waited for, if any.
-    pub barrier_index: Option<LogIndex>,
-    /// The command that is being routed has passed a barrier, so a read needs no read index.
-    pub is_covered: bool,
     /// The last entry whose messages it needed before it could unsubscribe, and a position after
     /// those messages.
     pub unsubscribes_at: Option<(LogIndex, Position)>,
@@ -109,8 +103,6 @@ pub struct Client {
     /// Its MULTI queue and watched keys.
     pub block: Block,
     guarded_exec: Option<guard::GuardedExec>,
-    /// The session mark of the current command, until that command joins a batch.
-    pub mark: Option<SessionMark>,
     /// No more commands are accepted, and the connection closes after its last reply.
     pub closing: bool,
     generation: u32,
@@ -223,13 +215,48 @@ enum Slot {
         is_listing: bool,
         /// Counted in [`Burst::writes`].
         is_write: bool,
-        /// Its reply is large, and does not count towards [`limits::CLIENT_OUTPUT_BYTES`].
-        is_exempt: bool,
+        /// What its reply counts towards [`limits::CLIENT_OUTPUT_BYTES`]. A large one may be exempt.
+        held_bytes: usize,
         command: Option<&'static Spec>,
     },
     /// A push. It follows the replies to all earlier commands, so that an invalidation never
     /// precedes the reply that it invalidates.
     Push(Bytes),
+}
+
+impl Outbox {
+    /// A command's slot, until its reply has left.
+    #[inline]
+    fn slot(&mut self, origin: Origin) -> Option<&mut Slot> {
+        self.slots.get_mut(origin.slot.checked_sub(self.first_slot)? as usize)
+    }
+
+    /// Counts the first slot, which has been removed, and whose reply or push held `bytes`.
+    #[inline]
+    fn note_left(&mut self, bytes: usize) {
+        self.first_slot += 1;
+        self.messages = self.messages.wrapping_add(1);
+        // One huge reply must not cost the client its connection.
+        self.left_bytes += bytes.min(scaled(limits::CLIENT_OUTPUT_PAUSE_BYTES));
+    }
+
+    /// Releases the completed slots at the front.
+    #[inline]
+    fn release(&mut self, client: ClientId, effects: &mut Vec<Effect>) {
+        let is_complete = |slot: &mut Slot| !matches!(slot, Slot::Command { reply: None, .. });
+        while let Some(slot) = self.slots.pop_front_if(is_complete) {
+            let (bytes, effect) = match slot {
+                Slot::Command { protocol, reply, held_bytes, .. } => {
+                    let reply = reply.expect("it is complete");
+                    (held_bytes, Effect::Reply { client, protocol, reply })
+                }
+                Slot::Push(bytes) => (held_by_push(&bytes), Effect::Push { client, bytes }),
+            };
+            effects.push(effect);
+            self.held_bytes -= bytes;
+            self.note_left(bytes);
+        }
+    }
 }
 
 /// What a push in a slot counts towards [`limits::CLIENT_OUTPUT_BYTES`]. Only the limits on pushes
@@ -275,7 +302,7 @@ pub struct Clients {
     pub attempts: Vec<(ClientId, Reply)>,
     /// The clients whose logins need a barrier to be confirmed.
     pub logins: BTreeSet<ClientId>,
-    /// Log lines about listeners that were dropped.
+    /// Log lines about clients that were disconnected.
     pub notices: Notices,
     /// The value of a `CONFIG SET` that could not be replicated, until the node adopts it.
     pub unstored_events: Option<NotifyFlags>,
@@ -336,15 +363,12 @@ impl Clients {
             state: State::Ready,
             last_write: LogIndex::ZERO,
             barrier: None,
-            barrier_index: None,
             unsubscribes_at: None,
             reading: 0,
             writing: 0,
             is_uploading: false,
             block: Block::default(),
             guarded_exec: None,
-            is_covered: false,
-            mark: None,
             closing: false,
             generation: id.generation,
             is_behind: false,
@@ -438,17 +462,28 @@ impl Clients {
         })
     }
 
-    /// Reserves the next slot in the client's reply order.
-    pub fn open_slot(&mut self, id: ClientId) -> Option<Origin> {
-        self.open_command(id, None)
-    }
-
-    /// Like [`Clients::open_slot`], and counts the command and its errors by name.
-    pub fn open_command(&mut self, id: ClientId, command: Option<&'static Spec>) -> Option<Origin> {
+    /// Reserves the next slot in a client's reply order, and records the command if it is valid.
+    /// Also returns the read index of the barrier that the command has passed, if any.
+    #[inline(always)]
+    pub fn open_slot(
+        &mut self,
+        id: ClientId,
+        call: Option<CommandArgs<'_>>,
+    ) -> (Origin, Option<LogIndex>) {
+        let command = call.map(|(command, _)| command);
         if let Some(command) = command {
             self.stats.of(command).calls += 1;
         }
-        let client = self.find(id)?;
+        let client = self.find(id).expect("only a connected client's commands are routed");
+        let mut passed = None;
+        if let Some((barrier, count)) = client.barrier {
+            client.barrier = (count > 1).then(|| (barrier, count - 1));
+            passed = if let Barrier::Passed(index) = barrier { Some(index) } else { None };
+        }
+        if let Some(call) = call {
+            client.profile.last_command = call.0.name;
+            client.block.note_keys(call);
+        }
         let slot = client.outbox.first_slot + client.outbox.slots.len() as u64;
         let is_silent = client.is_silent | std::mem::take(&mut client.skips_next);
         let protocol = client.protocol;
@@ -458,19 +493,21 @@ impl Clients {
             is_silent,
             is_listing: false,
             is_write: false,
-            is_exempt: false,
+            held_bytes: 0,
             command,
         };
         client.outbox.slots.push_back(command);
-        Some(Origin { client: id, slot, scope: client.scope() })
+        let origin = Origin { client: id, slot, scope: client.scope() };
+        if let Some(call) = call.filter(|(command, args)| command.is_audited(*args)) {
+            self.audit(origin, call);
+        }
+        (origin, passed)
     }
 
     /// Marks a command that lists keys. It counts as a pending read until it is answered.
     pub fn note_listing(&mut self, origin: Origin) {
         let Some(client) = self.find(origin.client) else { return };
-        let place = origin.slot.checked_sub(client.outbox.first_slot);
-        let slot = place.and_then(|place| client.outbox.slots.get_mut(place as usize));
-        if let Some(Slot::Command { reply: None, is_listing, .. }) = slot {
+        if let Some(Slot::Command { reply: None, is_listing, .. }) = client.outbox.slot(origin) {
             *is_listing = true;
             client.reading += 1;
         }
@@ -548,27 +585,35 @@ impl Clients {
             self.cut_off(origin.client, effects);
             return;
         }
-        let place =
-            origin.slot.checked_sub(client.outbox.first_slot).expect("a slot is answered once");
-        let slot =
-            client.outbox.slots.get_mut(place as usize).expect("an origin names an opened slot");
-        let Slot::Command { reply: answer, is_silent, is_listing, is_write, is_exempt, .. } = slot
+        let is_next = origin.slot == client.outbox.first_slot;
+        let Some(Slot::Command {
+            protocol,
+            reply: answer @ None,
+            is_silent,
+            is_listing,
+            is_write,
+            held_bytes,
+            ..
+        }) = client.outbox.slot(origin)
         else {
-            unreachable!("an origin names a command's slot");
+            panic!("exactly-once: a command has one reply");
         };
-        assert!(answer.is_none(), "exactly-once: a command has one reply");
         let is_unexecuted = *is_write && retries::retried_message(&reply).is_some();
+        let (protocol, has_listed) = (*protocol, *is_listing);
+        let bytes = if *is_silent || has_exemption { 0 } else { bytes };
         if *is_silent {
             reply = SILENCE;
-        } else if has_exemption {
-            *is_exempt = true;
+        }
+        if is_next {
+            client.outbox.slots.pop_front();
+            client.outbox.note_left(bytes);
+            effects.push(Effect::Reply { client: origin.client, protocol, reply });
+            client.outbox.release(origin.client, effects);
         } else {
+            (*answer, *held_bytes) = (Some(reply), bytes);
             client.outbox.held_bytes += bytes;
         }
-        *answer = Some(reply);
         client.profile.commands += 1;
-        let has_listed = *is_listing;
-        client.release(origin.client, effects);
         if client.closing && client.outbox.slots.is_empty() {
             effects.push(Effect::Close { client: origin.client });
         }
@@ -642,8 +687,8 @@ impl Clients {
     }
 
     /// The protocol that a client speaks, unless it is about to be closed.
-    pub fn protocol(&mut self, id: ClientId) -> Option<Protocol> {
-        self.find(id).filter(|client| !client.closing).map(|client| client.protocol)
+    pub fn protocol(&self, id: ClientId) -> Option<Protocol> {
+        self.get(id).filter(|client| !client.closing).map(|client| client.protocol)
     }
 
     /// Sends a push that cannot be postponed, or closes a client that is too far behind.
@@ -967,32 +1012,6 @@ impl Client {
         } else {
             self.outbox.held_bytes += held_by_push(&bytes);
             self.outbox.slots.push_back(Slot::Push(bytes));
-        }
-    }
-
-    /// Releases the completed slots at the front.
-    fn release(&mut self, id: ClientId, effects: &mut Vec<Effect>) {
-        while let Some(Slot::Command { reply: Some(_), .. } | Slot::Push(_)) =
-            self.outbox.slots.front()
-        {
-            self.outbox.first_slot += 1;
-            self.outbox.messages = self.outbox.messages.wrapping_add(1);
-            let bytes = match self.outbox.slots.pop_front() {
-                Some(Slot::Command { protocol, reply: Some(reply), is_exempt, .. }) => {
-                    let bytes = if is_exempt { 0 } else { reply.held_bytes() };
-                    effects.push(Effect::Reply { client: id, protocol, reply });
-                    bytes
-                }
-                Some(Slot::Push(bytes)) => {
-                    let length = held_by_push(&bytes);
-                    effects.push(Effect::Push { client: id, bytes });
-                    length
-                }
-                _ => unreachable!("just seen"),
-            };
-            self.outbox.held_bytes -= bytes;
-            // One huge reply must not cost the client its connection.
-            self.outbox.left_bytes += bytes.min(scaled(limits::CLIENT_OUTPUT_PAUSE_BYTES));
         }
     }
 }

@@ -18,10 +18,8 @@ impl Clients {
             let has_way_on = match client.state {
                 State::Ready => client.parked.requests.is_empty(),
                 State::Scheduled => scheduled.contains(&id),
-                State::Parked(Obstacle::EarlierReads) => client.reading > 0,
-                State::Parked(Obstacle::EarlierCommands | Obstacle::ScriptWindow) => {
-                    client.reading + client.writing > 0
-                }
+                State::Parked(Obstacle::EarlierReads | Obstacle::Turn) => client.reading > 0,
+                State::Parked(Obstacle::EarlierCommands) => client.reading + client.writing > 0,
                 State::Parked(_) | State::Blocked { .. } => true,
             };
             recount::holds("something will release each parked command", has_way_on);
@@ -66,8 +64,7 @@ impl Outbox {
         let large_bytes = self.large_pushes.iter().map(|it| it.unsent_bytes()).sum();
         recount::same("the size of a client's large pushes", self.large_bytes, large_bytes);
         let held = self.slots.iter().map(|slot| match slot {
-            Slot::Command { reply: Some(reply), is_exempt: false, .. } => reply.held_bytes(),
-            Slot::Command { .. } => 0,
+            Slot::Command { held_bytes, .. } => *held_bytes,
             Slot::Push(bytes) => held_by_push(bytes),
         });
         // A client that is cut off has lost its slots, and is about to leave.

@@ -40,20 +40,18 @@ impl Clients {
         (!is_exempt).then(|| format!("LOADING {message}"))
     }
 
-    /// Records that the command of `origin` is a write that a resend would repeat.
-    pub fn note_write(&mut self, origin: Origin) {
+    /// Counts a command that enters a batch. `may_repeat` means that a resend would run it again.
+    #[inline]
+    pub fn join_batch(&mut self, origin: Origin, may_repeat: bool) {
         let Some(client) = self.find(origin.client) else { return };
-        let place = origin.slot.checked_sub(client.outbox.first_slot);
-        if let Some(Slot::Command { is_write, .. }) =
-            place.and_then(|place| client.outbox.slots.get_mut(place as usize))
-        {
-            *is_write = true;
-            client.burst.writes += 1;
+        client.writing += 1;
+        if may_repeat {
+            client.note_write(origin);
         }
     }
 
-    /// Records a write or a transaction that is about to run. If it repeats an abandoned one, answers
-    /// it and returns `true`.
+    /// Records a write or a transaction that is about to run outside a session. If it repeats an
+    /// abandoned one, answers it and returns `true`.
     #[inline]
     pub fn refuses_resend<'a>(
         &mut self,
@@ -63,7 +61,7 @@ impl Clients {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let Some(client) = self.find(origin.client) else { return false };
-        if client.mark.is_some() || client.is_http || origin.scope.may_block {
+        if client.is_http || origin.scope.may_block {
             return false;
         }
         let write = commands.into_iter().fold(Digest::start(origin.scope.database), Digest::with);
@@ -76,8 +74,9 @@ impl Clients {
         burst.digests.push_back((origin.slot, write));
         let is_resend = !self.abandoned.is_empty() && self.take_abandoned(origin.client, write);
         if is_resend {
-            self.find(origin.client).expect("it is connected").burst.answered.note_refusal(now);
-            self.note_write(origin);
+            let client = self.find(origin.client).expect("it is connected");
+            client.burst.answered.note_refusal(now);
+            client.note_write(origin);
             self.answer(origin, Reply::Error(RESENT.into()), effects);
         }
         is_resend
@@ -193,6 +192,17 @@ impl Clients {
                 let text = format!("INDOUBT {message}; other writes in this pipeline may have run");
                 *reply = Reply::Error(text.into());
             }
+        }
+    }
+}
+
+impl super::Client {
+    /// Records that the command of `origin` is a write that a resend would repeat.
+    #[inline]
+    fn note_write(&mut self, origin: Origin) {
+        if let Some(Slot::Command { is_write, .. }) = self.outbox.slot(origin) {
+            *is_write = true;
+            self.burst.writes += 1;
         }
     }
 }

@@ -21,7 +21,6 @@ use super::{Client, Clients, Origin};
 use crate::diagnosis::limits::WAITING_COMMANDS;
 use crate::limits::{self, scaled};
 use crate::node::effect::Effect;
-use crate::node::notices::Notices;
 use crate::node::requests::Requests;
 use crate::proto::reply::Reply;
 use crate::testing::recount;
@@ -45,11 +44,11 @@ pub enum State {
 pub enum Obstacle {
     /// An earlier read of the connection is unanswered, and must not see this command's effect.
     EarlierReads,
-    /// The command depends on the results of all earlier ones, as `WATCH` does.
+    /// The command depends on the results of all earlier ones, as `WATCH` does, or the connection
+    /// has [a full window](Client::has_full_window).
     EarlierCommands,
-    /// The connection has as many scripts in flight as it may (see [`super::script_window`]), or
-    /// has just started an upload.
-    ScriptWindow,
+    /// The command needs a later turn, for example because this one's budget is spent.
+    Turn,
     /// This node must first apply a read index. The first `commands` parked commands arrived before
     /// it was requested, so they need no barrier of their own.
     Barrier { commands: usize },
@@ -130,6 +129,12 @@ impl Client {
         self.state
     }
 
+    /// Whether it has as many scripts in flight as it may, or a command that is being uploaded.
+    #[inline]
+    pub fn has_full_window(&self) -> bool {
+        self.scripts.is_full() || self.is_uploading
+    }
+
     /// The bytes of its parked commands, if their wait ends without the client or an operator.
     #[inline]
     pub fn bytes_parked_by_node(&self) -> usize {
@@ -177,7 +182,6 @@ impl Clients {
         id: ClientId,
         (batch, places): (&Requests, Range<usize>),
         obstacle: Obstacle,
-        notices: &mut Notices,
         effects: &mut Vec<Effect>,
     ) {
         let Some((client, totals)) = self.with_parked_bytes(id) else { return };
@@ -224,23 +228,12 @@ impl Clients {
                 format!("{} for all clients", scaled(limits::HELD_BYTES))
             };
             self.note_shortage(&WAITING_COMMANDS, id);
-            notices.push(format!(
+            self.notices.push(format!(
                 "closed the client at {address}: it sent {bytes} bytes while {wait} (limit {limit})"
             ));
             self.take_parked(id);
             self.cut_off(id, effects);
         }
-    }
-
-    /// Parks commands for which this turn has no budget left, and schedules them for a later one.
-    pub fn postpone(
-        &mut self,
-        id: ClientId,
-        commands: (&Requests, Range<usize>),
-        notices: &mut Notices,
-        effects: &mut Vec<Effect>,
-    ) {
-        self.park(id, commands, Obstacle::EarlierReads, notices, effects);
         self.schedule_if_free(id);
     }
 
@@ -249,10 +242,8 @@ impl Clients {
     pub(super) fn schedule_if_free(&mut self, id: ClientId) {
         let Some(client) = self.find(id) else { return };
         let is_free = match client.state {
-            State::Parked(Obstacle::EarlierReads) => client.reading == 0,
-            State::Parked(Obstacle::EarlierCommands | Obstacle::ScriptWindow) => {
-                client.reading == 0 && client.writing == 0
-            }
+            State::Parked(Obstacle::EarlierReads | Obstacle::Turn) => client.reading == 0,
+            State::Parked(Obstacle::EarlierCommands) => client.reading == 0 && client.writing == 0,
             _ => false,
         };
         if is_free {

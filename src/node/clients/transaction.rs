@@ -95,13 +95,6 @@ impl Block {
         }
     }
 
-    /// Makes EXEC fail, if a transaction is open.
-    pub fn abort(&mut self) {
-        if let Some(transaction) = &mut self.transaction {
-            transaction.is_aborted = true;
-        }
-    }
-
     /// The watched keys that did not exist.
     pub fn absent_keys(&self) -> impl Iterator<Item = &[u8]> {
         let absent = self.watched.iter().filter(|(_, revision)| **revision == Revision::ZERO);

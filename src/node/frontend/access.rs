@@ -11,10 +11,9 @@
 //! A user without a password therefore admits only local clients, and those with a certificate.
 
 use super::client_list::client_line;
-use super::transaction::refuse_in_transaction;
 use crate::config::{PasswordHash, Settings};
 use crate::kv::acl::{self, DEFAULT, Denial, Proof, RECOVERY};
-use crate::kv::dispatch::{self, CommandArgs, Flags, Group, NEVER_LOGGED, ReadMode, Trait};
+use crate::kv::dispatch::{self, CommandArgs, Flags, Group, NEVER_LOGGED, ReadMode, Spec, Trait};
 use crate::kv::error::CommandError;
 use crate::kv::state::scope::Scope;
 use crate::kv::table::TABLE;
@@ -44,8 +43,8 @@ fn users_unknown(backend: &Backend) -> Reply {
 /// Whether protected mode keeps this client from acting as a user that has no password. If
 /// certificates name users, one admits its holder only as that user.
 #[inline]
-pub fn needs_password(backend: &Backend, client: &Client) -> bool {
-    let Settings { auth, tls, .. } = &backend.config;
+pub fn needs_password(config: &Settings, client: &Client) -> bool {
+    let Settings { auth, tls, .. } = config;
     match client.source {
         Source::Local => false,
         Source::Remote => {
@@ -57,7 +56,7 @@ pub fn needs_password(backend: &Backend, client: &Client) -> bool {
 
 fn admits_anonymous(backend: &Backend, client: &Client) -> bool {
     backend.auth.is_open(&backend.config, backend.replica.store().users())
-        && !needs_password(backend, client)
+        && !needs_password(&backend.config, client)
 }
 
 pub fn is_authenticated(backend: &Backend, client: &Client) -> bool {
@@ -71,19 +70,18 @@ pub fn is_authenticated(backend: &Backend, client: &Client) -> bool {
 /// Whether nothing needs checking, because the cluster uses neither passwords nor ACLs and this
 /// client may rely on that.
 #[inline]
-pub fn is_unchecked(backend: &Backend, id: ClientId) -> bool {
+pub fn is_unchecked(backend: &Backend, client: &Client) -> bool {
     backend.auth.knows_users()
         && backend.config.auth.password.is_none()
         && backend.replica.store().users().is_empty()
-        && backend.clients.get(id).is_some_and(|client| {
-            client.login != Login::Rejected && !needs_password(backend, client)
-        })
+        && !matches!(client.login, Login::Rejected)
+        && !needs_password(&backend.config, client)
 }
 
 /// The error of protected mode, if that is why the client cannot act as this user.
 fn protected_refusal(backend: &Backend, client: &Client, name: &[u8]) -> Option<Reply> {
     let user = backend.replica.store().users().get(name)?;
-    (needs_password(backend, client) && user.is_open(backend.config.auth.password))
+    (needs_password(&backend.config, client) && user.is_open(backend.config.auth.password))
         .then(|| NotReady::NoSecret.reply())
 }
 
@@ -130,7 +128,7 @@ fn verify(
         Some(password) if !user.is_open(secrets.password) => {
             user.accepts(password, secrets.password).then_some(named)
         }
-        Some(_) if needs_password(backend, backend.clients.get(id)?) => None,
+        Some(_) if needs_password(&backend.config, backend.clients.get(id)?) => None,
         // A default user without a password accepts any. Such a login counts as anonymous, so that
         // it ends when a password is set.
         Some(_) => Some(if *user.name == *DEFAULT { Login::Anonymous } else { named }),
@@ -337,11 +335,21 @@ pub(super) fn authorize(
     call: CommandArgs<'_>,
 ) -> Result<(), Reply> {
     let Some(client) = backend.clients.get(id) else { return Ok(()) };
-    let Err(denial) = check_in(backend, client, database, call) else { return Ok(()) };
-    let Some(denial) = denial else { return Err(unauthenticated(backend, client)) };
+    check_in(backend, client, database, call).map_err(|denial| deny(backend, now, id, denial))
+}
+
+/// Logs the result of a failed [`check`], and returns its error.
+pub(super) fn deny(
+    backend: &mut Backend,
+    now: Instant,
+    id: ClientId,
+    denial: Option<Denial>,
+) -> Reply {
+    let client = backend.clients.get(id).expect("it has just been checked");
+    let Some(denial) = denial else { return unauthenticated(backend, client) };
     let reply = denial.reply(&escape_echo(client.user().as_bytes(), limits::ECHO_BYTES));
     log_denial(backend, now, id, None, denial);
-    Err(reply)
+    reply
 }
 
 /// Closes the connections that the current users and settings no longer allow. A certificate that
@@ -377,7 +385,7 @@ fn enforce_on(
 fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
     let has_outdated_login = client.credentials.as_ref().is_some_and(|it| {
         it.is_certificate() && !backend.config.tls.certificate_login
-            || it.proof == Some(Proof::NoPassword) && needs_password(backend, client)
+            || it.proof == Some(Proof::NoPassword) && needs_password(&backend.config, client)
     });
     match backend.replica.store().users().get(client.user().as_bytes()) {
         _ if has_outdated_login => true,
@@ -395,37 +403,15 @@ fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
     }
 }
 
-/// Like [`authorize`], but also refuses what a joining node cannot check, unless this node
-/// `was_admitted`. A refusal aborts the client's transaction, and that of `EXEC` ends it.
-pub(super) fn admit(
-    backend: &mut Backend,
-    now: Instant,
-    id: ClientId,
-    call: CommandArgs<'_>,
-    (read_mode, was_admitted): (ReadMode, bool),
-) -> Result<(), Reply> {
-    let database = backend.clients.get(id).map_or(0, Client::next_database);
-    let mut result = authorize(backend, now, id, database, call);
-    if result.is_ok() && !was_admitted && is_refused_while_joining(backend, call, read_mode) {
-        let joining = Reply::Error("CLUSTERDOWN this node is still joining the cluster".into());
-        result = Err(backend.check_following().map_or_else(NotReady::reply, |()| joining));
-    }
-    // A proxy sends these on its own behalf, also between its client's `MULTI` and `EXEC`.
-    if matches!(call.0.name, "proxy|open" | "proxy|release") {
-        return result;
-    }
-    result.map_err(|error| refuse_in_transaction(&mut backend.clients, id, call.0, error))
-}
-
-/// Whether a command must be refused because this node is still catching up to the entry that
+/// The error for a command that is refused while this node is catching up to the entry that
 /// admitted it. Such a node has some data, but may lack the users that protect it. Commands that go
 /// through the log or a read index are checked again there. Stale reads, subscriptions and admin
 /// commands are not.
-fn is_refused_while_joining(
+pub(super) fn joining_refusal(
     backend: &Backend,
-    (command, _): CommandArgs<'_>,
+    command: &Spec,
     read_mode: ReadMode,
-) -> bool {
+) -> Option<Reply> {
     let is_immediate = match command.code {
         NEVER_LOGGED => {
             command.flags.contains(Flags::ADMIN)
@@ -434,7 +420,10 @@ fn is_refused_while_joining(
         _ => read_mode == ReadMode::Stale,
     };
     let listens = command.group == Group::PubSub || command.has(Trait::Listens);
-    (is_immediate || listens) && is_joining(backend)
+    ((is_immediate || listens) && is_joining(backend)).then(|| {
+        let joining = Reply::Error("CLUSTERDOWN this node is still joining the cluster".into());
+        backend.check_following().map_or_else(NotReady::reply, |()| joining)
+    })
 }
 
 /// Whether this node knows that it has yet to reach the entry that admits it to a cluster. One that

@@ -9,7 +9,7 @@ use crate::types::Instant;
 pub fn find(data: &DataPath, waits: &Waits, backend: &Backend, now: Instant) -> Blockers {
     let Backend { clients, replica, .. } = backend;
     let age_seconds = replica.store().scripts.usage.get().time.as_secs();
-    let script = (age_seconds > 0 && data.runs_script(backend)).then(|| RunningScript {
+    let script = (age_seconds > 0 && data.runs_script(&backend.replica)).then(|| RunningScript {
         name: replica.store().scripts.times.borrow().current.clone(),
         age_seconds,
         batch: replica.running_batch().map(|id| (id.gateway.server.0, id.seq.0)),

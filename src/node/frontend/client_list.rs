@@ -5,6 +5,7 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Client, Profile, Traffic};
 use crate::node::facts::ClientInfo;
+use crate::node::subscriptions::Subscriptions;
 use crate::proto::reply::Protocol;
 use crate::types::{ClientId, Instant};
 
@@ -14,10 +15,8 @@ pub fn charge_client_scan(backend: &Backend) {
 }
 
 /// The client's type, as Redis defines it.
-pub fn kind_of(backend: &Backend, id: ClientId) -> ClientKind {
-    match backend.subscriptions.subscribers().count(id)
-        + backend.subscriptions.audience(true).count(id)
-    {
+pub fn kind_of(subscriptions: &Subscriptions, id: ClientId) -> ClientKind {
+    match subscriptions.subscribers().count(id) + subscriptions.audience(true).count(id) {
         0 => ClientKind::Normal,
         _ => ClientKind::PubSub,
     }
@@ -42,7 +41,7 @@ pub fn client_line(
     let mut flags = String::new();
     let letters = [
         ('O', listeners.monitors().has(id)),
-        ('P', kind_of(backend, id) == ClientKind::PubSub),
+        ('P', kind_of(&backend.subscriptions, id) == ClientKind::PubSub),
         ('x', queued.is_some()),
         ('b', client.blocked_on().is_some()),
         ('t', listeners.trackers().has(id)),

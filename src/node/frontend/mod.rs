@@ -3,27 +3,27 @@
 //! A command passes through these parts, each of which imports only from those after it:
 //!
 //! 1. [`pipeline`] keeps each connection's commands in order, and parks those that must wait.
-//! 2. [`dispatch`] checks a command and chooses its handler.
+//! 2. [`dispatch`] opens a command's reply slot, and passes it to its handler.
 //! 3. [`local`] runs the commands that are not data commands, such as `PING`, `INFO` and `MULTI`.
-//! 4. [`waiting`] holds the commands that wait for an event, such as `BLPOP`, with their timers.
-//! 5. [`data`] sends writes through the log and reads through a read index.
+//! 4. [`admission`] gives `pipeline` the verdict on each command, which `dispatch` acts on.
+//! 5. [`waiting`] holds the commands that wait for an event, such as `BLPOP`, with their timers.
+//! 6. [`data`] sends writes through the log and reads through a read index.
 //!
-//! For example, `GET a` goes from `pipeline` through `dispatch` to `data`, which answers it a few
+//! For example, `GET a` is admitted and goes through `dispatch` to `data`, which answers it a few
 //! turns later. `BLPOP a 0` stays in `waiting`, which sends an attempt to `data` whenever the key
 //! has an element.
 //!
 //! This file has the events that concern several parts.
 
 pub(super) mod access;
+mod admission;
 pub mod blockers;
 mod client_list;
 mod data;
 mod dispatch;
-mod gate;
 mod local;
 mod monitor;
 mod pipeline;
-mod redirect;
 mod resolved;
 mod transaction;
 mod waiting;
@@ -41,9 +41,9 @@ use super::backend::Backend;
 use super::effect::Effect;
 use super::queues::{Queue, TURN_AT_MOST, queue};
 use crate::config::Settings;
-use crate::kv::engine::work::Until;
 use crate::limits::{self, scaled};
 use crate::node::clients::Clients;
+use crate::node::replica::Replica;
 use crate::proto::peer_note::CensusChunk;
 use crate::types::{Boot, ClientId, Instant, ServerId};
 
@@ -53,8 +53,6 @@ pub struct Frontend {
     pub data: DataPath,
     pub waits: Waits,
     pub process: ProcessControl,
-    /// This turn's work budget for the commands that are answered while the store is hidden.
-    hidden_store_until: Until,
     /// Whether this node has, since it started, applied the entry that made it a member.
     was_admitted: bool,
 }
@@ -66,7 +64,6 @@ impl Frontend {
             data: DataPath::new(config, boot, seed),
             waits: Waits::new(seed),
             process: ProcessControl { most_clients, reloads: None },
-            hidden_store_until: Until::default(),
             was_admitted: false,
         }
     }
@@ -88,17 +85,6 @@ impl Frontend {
         barrier::refuses_at_once(&self.data, backend)
     }
 
-    /// When a command can make progress, times out or must be resent.
-    pub fn deadline(&self, backend: &Backend, is_stopping: bool) -> Instant {
-        let wants_store = self.data.has_ready_reads(backend)
-            || backend.clients.has_scheduled()
-            || !backend.clients.attempts.is_empty();
-        if wants_store && !self.data.is_store_busy(backend) || self.data.has_long_read() {
-            return Instant::ZERO;
-        }
-        self.data.deadline(backend).min(self.waits.deadline(is_stopping))
-    }
-
     /// Fails the commands that have been undecided for too long, or all of them if `is_exiting`.
     pub fn time_out(
         &mut self,
@@ -111,7 +97,7 @@ impl Frontend {
             self.waits.barriers.release(&mut self.data, backend, effects);
         }
         if is_exiting {
-            self.waits.kills.time_out_all(&mut self.waits.timers, backend, effects);
+            self.waits.kills.time_out_all(&mut self.waits.timers, &mut backend.clients, effects);
         }
     }
 
@@ -147,7 +133,7 @@ impl Frontend {
         if !backend.clients.logins.is_empty() {
             self.waits.barriers.confirm_logins(&mut self.data, backend, now);
         }
-        self.data.seal_turn(backend, now);
+        self.data.seal_turn(&backend.replica, now);
     }
 
     /// Enforces a change of users. It runs after each applied entry, before its changes are
@@ -187,8 +173,8 @@ impl Frontend {
     }
 
     /// The leader or the term has changed.
-    pub fn leader_changed(&mut self, backend: &Backend) {
-        self.data.resend_all(backend);
+    pub fn leader_changed(&mut self, replica: &Replica) {
+        self.data.resend_all(replica);
         self.data.reads.forget_remote();
         self.data.busy.is_held_by_leader = false;
         self.waits.timers.stop(&Timer::LeaderBusy);
@@ -261,7 +247,7 @@ impl Frontend {
         backend.clients.leave(id);
     }
 
-    pub fn queues(&self, backend: &Backend) -> [Queue; 11] {
+    pub fn queues(&self, clients: &Clients) -> [Queue; 11] {
         let (batches, batch_bytes) = self.data.gateway.pending_held();
         let (waiting, waiting_bytes) = self.data.gateway.waiting_held();
         let (groups, group_bytes, remote) = self.data.reads.held();
@@ -271,7 +257,7 @@ impl Frontend {
         let waiting_batches_most =
             limits::GATEWAY_WINDOW_BATCHES + scaled(limits::TURN_BYTES) / limits::ARG_COST_BYTES;
         let window_most = scaled(limits::GATEWAY_WINDOW_BYTES) + TURN_AT_MOST;
-        let (parked, clients) = (backend.clients.parked_bytes(), &backend.clients);
+        let (parked, clients) = (clients.parked_bytes(), clients);
         [
             queue("GATEWAY_WINDOW_BATCHES", batches, limits::GATEWAY_WINDOW_BATCHES),
             queue("GATEWAY_WINDOW_BYTES", batch_bytes, window_most),

@@ -9,19 +9,16 @@
 //! `SET a 1`, `WAIT 1 0`, `GET a` has three: `WAIT` must know the write's log index, so it is
 //! parked until `SET` is answered, and then it blocks the connection, so `GET` is parked again.
 
-use std::ops::Range;
-
 use smallvec::SmallVec;
 
-use super::dispatch::{Known, is_ordinary};
-use super::gate::{Gate, awaits_messages, gate, is_watch};
+use super::admission::{Admission, Condition, Modes, Verdict, Wait, is_watch};
 use super::resolved::{Resolved, resolve};
 use super::transaction::has_write;
 use super::{Frontend, access};
-use crate::kv::dispatch::{Flags, ReadMode, Task, Trait, during};
+use crate::kv::dispatch::{Flags, ReadMode, Trait, during};
 use crate::limits::{self, scaled};
 use crate::node::backend::Backend;
-use crate::node::clients::{Client, Clients, Obstacle, State, large_pop_bytes};
+use crate::node::clients::{Barrier, Client, Clients, Obstacle, State, large_pop_bytes};
 use crate::node::effect::Effect;
 use crate::node::requests::Requests;
 use crate::proto::message::GrowthRefusal;
@@ -39,7 +36,7 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) {
         self.data.renew_budget(backend);
-        self.hidden_store_until = backend.replica.store().work().until(limits::TURN_WORK * 4);
+        self.data.renew_hidden_store_budget(backend.replica.store());
         for (id, context) in batch.http_contexts() {
             let Some(client) = backend.clients.find(*id) else { continue };
             client.is_http = true;
@@ -69,7 +66,7 @@ impl Frontend {
         let mut scheduled = backend.clients.take_scheduled().into_iter();
         let mut cost = 0;
         while cost < scaled(limits::TURN_BYTES)
-            && !self.data.is_budget_spent(backend)
+            && !self.data.is_budget_spent(&backend.replica)
             && let Some(id) = scheduled.next()
         {
             let mut parked = backend.clients.take_parked(id);
@@ -78,24 +75,14 @@ impl Frontend {
             self.route_requests(backend, now, &parked, effects);
             if !rest.is_empty() {
                 reached(Mark::ParkedInParts);
-                backend.clients.postpone(id, (&rest, 0..rest.len()), &mut backend.notices, effects);
+                backend.clients.park(id, (&rest, 0..rest.len()), Obstacle::Turn, effects);
             }
         }
         backend.clients.reschedule(scheduled);
     }
 
-    /// Whether a local command must wait for a later turn.
-    fn lacks_budget(&self, backend: &Backend, request: &Resolved<'_>) -> bool {
-        match self.data.is_store_busy(backend) && request.ignores_store(backend) {
-            // Such a command has a larger budget of its own. A long read has usually spent the
-            // ordinary one, and a parked command would not be routed before the store is free
-            // again.
-            true => backend.replica.store().work().is_over(self.hidden_store_until),
-            false => self.data.is_budget_spent(backend),
-        }
-    }
-
-    /// Splits a batch of requests into runs and routes each.
+    /// Splits a batch of requests into runs, and those into segments: before a command that depends
+    /// on earlier ones, and after one that may block.
     fn route_requests(
         &mut self,
         backend: &mut Backend,
@@ -103,203 +90,149 @@ impl Frontend {
         batch: &Requests,
         effects: &mut Vec<Effect>,
     ) {
-        for (client, run) in batch.runs() {
-            backend.clients.note_arrival(now, client);
-            self.route_run(backend, now, client, batch, run, effects);
-        }
-    }
-
-    /// Routes one connection's run. It is split into segments before a command that depends on
-    /// earlier ones, and after one that may block.
-    fn route_run(
-        &mut self,
-        backend: &mut Backend,
-        now: Instant,
-        id: ClientId,
-        batch: &Requests,
-        run: Range<usize>,
-        effects: &mut Vec<Effect>,
-    ) {
-        let Some(client) = backend.clients.find(id) else {
-            return;
-        };
-        if client.closing {
-            return;
-        }
-        client.profile.active = now;
-        let resolved: SmallVec<Resolved<'_>, 1> = run
-            .clone()
-            .map(|position| resolve(batch, position, backend.replica.panics()))
-            .collect();
-        if self.data.gateway.has_load() && is_light(client, &resolved, now) {
-            self.data.gateway.note_light_client(now);
-        }
-        let mut begin = 0;
-        while begin < resolved.len() {
-            let rest = &resolved[begin..];
-            let cuts = |pair: &[Resolved<'_>]| {
-                // Consecutive commands that unsubscribe, or that watch, share one read barrier.
-                pair[0].affects_later()
-                    || pair[1].has(Trait::AwaitsEarlier)
-                        && !pair.iter().all(|it| it.has(Trait::Unsubscribes))
-                        && !pair.iter().all(|it| it.command().is_some_and(is_watch))
+        let mut condition = Condition::of(backend, self.was_admitted);
+        let mut resolved = SmallVec::<Resolved<'_>, 1>::new();
+        for (id, run) in batch.runs() {
+            backend.clients.note_arrival(now, id);
+            let Some(client) = backend.clients.find(id).filter(|client| !client.closing) else {
+                continue;
             };
-            let count = rest.windows(2).position(cuts).map_or(rest.len(), |last| last + 1);
-            let places = run.start + begin..run.start + begin + count;
-            self.route_segment(backend, now, id, &rest[..count], (batch, places), effects);
-            begin += count;
+            client.profile.active = now;
+            resolved.clear();
+            resolved.reserve(run.len());
+            for position in run.clone() {
+                resolved.push(resolve(batch, position, backend.replica.panics()));
+            }
+            if self.data.gateway.has_load() && is_light(client, &resolved, now) {
+                self.data.gateway.note_light_client(now);
+            }
+            let mut start = run.start;
+            for segment in resolved.chunk_by(share_segment) {
+                let mut rest = segment;
+                let wait = self.route_segment(backend, now, id, &mut rest, &mut condition, effects);
+                start += segment.len();
+                let obstacle = match wait {
+                    None => continue,
+                    Some(Wait::For(obstacle)) => obstacle,
+                    Some(Wait::Barrier(reason)) => {
+                        self.waits.barriers.begin(&mut self.data, backend, now, id, Some(reason));
+                        Obstacle::Barrier { commands: rest.len() }
+                    }
+                };
+                backend.clients.park(id, (batch, start - rest.len()..start), obstacle, effects);
+            }
         }
     }
 
-    /// Routes or parks one segment of a run.
+    /// Routes a segment's commands and removes them from `rest`, until one must wait.
     fn route_segment(
         &mut self,
         backend: &mut Backend,
         now: Instant,
         id: ClientId,
-        resolved: &[Resolved<'_>],
-        (batch, places): (&Requests, Range<usize>),
+        rest: &mut &[Resolved<'_>],
+        condition: &mut Condition,
         effects: &mut Vec<Effect>,
-    ) {
+    ) -> Option<Wait> {
         // With full disks, a write that grows the store is refused without the log. It must not
         // count as a write here, or the reads beside it would wait for a batch that cannot be
         // appended.
-        let growth_refusal = backend.growth_refusal();
-        let is_disk_full = growth_refusal == Some(GrowthRefusal::Disk);
-        let is_node_usual = growth_refusal.is_none()
-            && !backend.is_halted()
-            && backend.replica.accepts_every_command()
-            && access::is_unchecked(backend, id)
-            && !backend.subscriptions.has_unfinished_changes();
-        let taken = resolved.iter().filter(|request| !(is_disk_full && request.grows()));
-        let Some(client) = backend.clients.find(id) else {
-            return;
-        };
+        let is_disk_full = condition.growth_refusal == Some(GrowthRefusal::Disk);
+        let taken = rest.iter().filter(|request| !(is_disk_full && request.grows()));
+        let client = backend.clients.find(id)?;
         let has_write = client.is_proxied && taken.clone().any(Resolved::is_numbered_by_proxy)
             || has_write(client, taken.filter_map(Resolved::command));
-        client.burst.may_park_write |=
-            has_write && !resolved.iter().any(|request| matches!(request, Resolved::InSession(..)));
-        let is_paused = self.waits.pause.holds(now, has_write)
-            && !resolved.iter().all(|it| it.has(Trait::Probes));
-        let obstacle = find_obstacle(client, &resolved[0], has_write, is_paused);
-        if obstacle.is_some() || client.state() != State::Ready {
-            let obstacle = obstacle.unwrap_or(Obstacle::EarlierReads);
-            return backend.clients.park(
-                id,
-                (batch, places),
-                obstacle,
-                &mut backend.notices,
-                effects,
-            );
+        client.burst.may_park_write |= has_write && rest.iter().all(|it| it.mark().is_none());
+        let is_paused =
+            self.waits.pause.holds(now, has_write) && !rest.iter().all(|it| it.has(Trait::Probes));
+        if let Some(obstacle) = find_obstacle(client, &rest[0], has_write, is_paused) {
+            return Some(Wait::For(obstacle));
         }
         let follows_write = client.writing > 0 && !is_on(Mutation::ReadOvertakesWrite);
         if follows_write && !has_write {
             reached(Mark::ReadJoinsBatch);
         }
         let in_batch = has_write || follows_write;
-        // In the usual case no data command needs a barrier, so the gate is skipped. Any other
-        // command may change that, for example by logging in.
-        let mut skips_gate = is_node_usual && client.barrier.is_none();
-        let is_ordinary = skips_gate && is_ordinary(backend, id);
-        let known = Known { is_permitted: true, is_ordinary, growth_refusal: None };
         let may_pop_large = has_write && backend.replica.store().largest_value_bytes() > 0;
-        for (position, request) in places.clone().zip(resolved) {
-            let rest = position..places.end;
-            if request.needs_budget() && self.lacks_budget(backend, request)
-                || !skips_gate && awaits_subscriptions(backend, id, request)
-            {
-                return backend.clients.postpone(id, (batch, rest), &mut backend.notices, effects);
-            }
-            if may_pop_large && !reserve_reply(backend, id, request) {
-                // The node causes the wait for a commit, so that must not get the client closed.
-                let obstacle = match backend.clients.get(id).is_some_and(|it| it.writing > 0) {
-                    true => Obstacle::EarlierCommands,
-                    false => Obstacle::LargePop,
+        let mut modes = None;
+        while let [request, later @ ..] = *rest {
+            let client = backend.clients.get(id).filter(|client| !client.closing)?;
+            debug_assert_eq!(*condition, Condition::of(backend, self.was_admitted));
+            let known = *modes.get_or_insert_with(|| Modes::of(backend, id, client));
+            let wait = during(request.task(), || {
+                let (client, data) = (backend.clients.get(id)?, &self.data);
+                let admission = Admission { backend, data, condition, id, client, modes: known };
+                let verdict = admission.admit(request);
+                let obstacle = match verdict {
+                    Verdict::Wait(wait) => return Some(wait),
+                    Verdict::Local if request.has(Trait::Unsubscribes) => {
+                        await_messages(backend, id)
+                    }
+                    Verdict::Local | Verdict::Data if may_pop_large => {
+                        reserve_reply(backend, id, request)
+                    }
+                    _ => None,
                 };
-                let notices = &mut backend.notices;
-                return backend.clients.park(id, (batch, rest), obstacle, notices, effects);
+                if obstacle.is_none() {
+                    self.dispatch(backend, now, id, (request, verdict), in_batch, effects);
+                }
+                obstacle.map(Wait::For)
+            });
+            if wait.is_some() {
+                return wait;
             }
-            if let Resolved::Command(command, args) = request
-                && skips_gate
-                && command.is_data()
-            {
-                debug_assert!(matches!(
-                    gate(&self.data, backend, id, (command, *args)),
-                    Gate::Open { .. }
-                ));
-                backend.telemetry.count_command();
-                let call = (*command, *args);
-                during(Task::Serve(*args), || {
-                    self.dispatch(backend, now, (id, known), call, in_batch, effects)
-                });
-            } else if request.has(Trait::Unsubscribes) && awaits_messages(backend, id) {
-                return backend.clients.postpone(id, (batch, rest), &mut backend.notices, effects);
-            } else if let Err(reason) = during(request.task(), || {
-                self.route_request(backend, now, id, request, in_batch, effects)
-            }) {
-                self.waits.barriers.begin(&mut self.data, backend, now, id, Some(reason));
-                let obstacle = Obstacle::Barrier { commands: rest.len() };
-                return backend.clients.park(
-                    id,
-                    (batch, rest),
-                    obstacle,
-                    &mut backend.notices,
-                    effects,
-                );
-            } else {
-                skips_gate = false;
+            if !request.command().is_some_and(|command| command.is_data()) {
+                (*condition, modes) = (Condition::of(backend, self.was_admitted), None);
                 if request.has(Trait::OpensTransaction) {
                     close_if_proxied_multi_failed(&mut backend.clients, id, effects);
                 }
             }
-            if self.data.has_filled_window {
-                self.data.has_filled_window = false;
-                let rest = position + 1..places.end;
-                if !rest.is_empty() {
-                    let (obstacle, notices) = (Obstacle::ScriptWindow, &mut backend.notices);
-                    backend.clients.park(id, (batch, rest), obstacle, notices, effects);
-                }
-                return;
-            }
+            *rest = later;
         }
+        None
     }
+}
+
+#[inline]
+fn share_segment(one: &Resolved<'_>, next: &Resolved<'_>) -> bool {
+    // Consecutive commands that unsubscribe, or that watch, share one read barrier.
+    !one.affects_later()
+        && (!next.has(Trait::AwaitsEarlier)
+            || [one, next].iter().all(|it| it.has(Trait::Unsubscribes))
+            || [one, next].iter().all(|it| it.command().is_some_and(is_watch)))
 }
 
 /// Whether a run has a few small commands on data, and is not the end of a long pipeline.
 fn is_light(client: &Client, run: &[Resolved<'_>], now: Instant) -> bool {
-    let bytes = |request: &Resolved<'_>| match request {
-        Resolved::Command(command, args) | Resolved::InSession(_, command, args) => {
-            usize::from(command.is_data()) * args.encoded().len()
-        }
-        _ => 0,
-    };
+    let calls = run.iter().filter_map(Resolved::call).filter(|(command, _)| command.is_data());
     client.writing == 0
         && !client.burst.was_throttled(now)
         && run.len() <= 8
-        && (1..=limits::LIGHT_REQUEST_BYTES).contains(&run.iter().map(bytes).sum())
+        && (1..=limits::LIGHT_REQUEST_BYTES)
+            .contains(&calls.map(|(_, args)| args.encoded().len()).sum())
 }
 
-/// Whether a command must wait until an earlier change of subscriptions is complete.
-#[inline]
-fn awaits_subscriptions(backend: &Backend, id: ClientId, request: &Resolved<'_>) -> bool {
-    let call = match request {
-        Resolved::Command(command, args) | Resolved::InSession(_, command, args) => {
-            Some((*command, *args))
-        }
-        _ => None,
-    };
-    backend.subscriptions.has_unfinished_changes() && backend.subscriptions.delays(id, call)
+/// Makes a command that ends subscriptions, and that has passed its barrier, wait for the delivery of
+/// the messages before it.
+fn await_messages(backend: &mut Backend, id: ClientId) -> Option<Obstacle> {
+    let has_messages = backend.has_visible_state() && backend.subscriptions.is_subscriber(id);
+    let client = backend.clients.find(id).filter(|_| has_messages)?;
+    let (Barrier::Passed(index), _) = client.barrier? else { return None };
+    // All commands that need the same entries share one position, so that later messages cannot
+    // prolong the wait.
+    let (index, history) = (index.max(client.last_write), backend.replica.store().history());
+    let kept = client.unsubscribes_at.filter(|(needed, _)| *needed == index);
+    let (_, end) = *client.unsubscribes_at.insert(kept.unwrap_or((index, history.end())));
+    (backend.subscriptions.delivered_to(id, history) < end).then_some(Obstacle::Turn)
 }
 
-/// Reserves memory for the large elements that a command may pop. Returns `false` if it must wait.
+/// Reserves memory for the large elements that a command may pop, or else makes it wait.
 #[cold]
-fn reserve_reply(backend: &mut Backend, id: ClientId, request: &Resolved<'_>) -> bool {
-    let (call, may_block) = match request {
-        Resolved::Command(command, args) => ((*command, *args), true),
-        Resolved::InSession(mark, command, args) => ((*command, *args), mark.session.is_pooled()),
-        _ => return true,
-    };
-    let Some(client) = backend.clients.get(id) else { return true };
+fn reserve_reply(backend: &mut Backend, id: ClientId, request: &Resolved<'_>) -> Option<Obstacle> {
+    let (call, client) = request.call().zip(backend.clients.get(id))?;
+    let may_block = request.mark().is_none_or(|mark| mark.session.is_pooled());
+    // The node causes the wait for a commit, so that must not get the client closed.
+    let obstacle = if client.writing > 0 { Obstacle::EarlierCommands } else { Obstacle::LargePop };
     let (store, scope) = (backend.replica.store(), client.scope());
     let bytes: usize = match &client.block.transaction {
         Some(queued) if request.has(Trait::RunsTransaction) => {
@@ -310,7 +243,7 @@ fn reserve_reply(backend: &mut Backend, id: ClientId, request: &Resolved<'_>) ->
         None if may_block && call.0.flags.contains(Flags::BLOCKING) => 0,
         None => large_pop_bytes(store, scope, call),
     };
-    bytes == 0 || backend.clients.reserve_pop(id, bytes)
+    (bytes > 0 && !backend.clients.reserve_pop(id, bytes)).then_some(obstacle)
 }
 
 /// A proxy numbers only the `EXEC` of a transaction. If `MULTI` is refused, the commands after it
@@ -322,7 +255,7 @@ fn close_if_proxied_multi_failed(clients: &mut Clients, id: ClientId, effects: &
     }
 }
 
-/// What keeps a segment that starts with `first` from being routed now, if its connection is ready.
+/// What keeps a segment that starts with `first` from being routed now.
 #[inline]
 fn find_obstacle(
     client: &Client,
@@ -332,11 +265,11 @@ fn find_obstacle(
 ) -> Option<Obstacle> {
     if is_paused {
         Some(Obstacle::Pause)
+    } else if client.state() != State::Ready {
+        Some(Obstacle::EarlierReads)
     } else if client.reading == 0 && client.writing == 0 {
         None
-    } else if client.scripts.is_full() {
-        Some(Obstacle::ScriptWindow)
-    } else if first.has(Trait::AwaitsEarlier) || client.is_uploading {
+    } else if first.has(Trait::AwaitsEarlier) || client.has_full_window() {
         Some(Obstacle::EarlierCommands)
     } else {
         let follows_read = has_write && client.reading > 0 && !is_on(Mutation::WriteOvertakesRead);

@@ -2,18 +2,18 @@
 //! routed.
 
 use crate::kv::commands::data::session;
-use crate::kv::dispatch::{Flags, Spec, Task, Trait, during};
+use crate::kv::dispatch::{CommandArgs, Flags, Spec, Task, Trait, during};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
-use crate::node::backend::Backend;
 use crate::node::panics::Panics;
+use crate::node::replica::Replica;
 use crate::node::requests::{Request, Requests};
 use crate::proto::args::Args;
 use crate::proto::frame::SessionMark;
 
 pub enum Resolved<'a> {
-    Command(&'static Spec, Args<'a>),
-    InSession(SessionMark, &'static Spec, Args<'a>),
+    /// A valid command, with its number if it is in a session.
+    Command(CommandArgs<'a>, Option<SessionMark>),
     /// The command is unknown, or its arguments are invalid.
     Invalid(CommandError, Args<'a>),
     /// The same or a similar command has made this node panic.
@@ -24,29 +24,25 @@ pub enum Resolved<'a> {
     Malformed(&'a str),
 }
 
-#[inline]
+#[inline(always)]
 pub fn resolve<'a>(batch: &'a Requests, position: usize, panics: &Panics) -> Resolved<'a> {
     let (_, request) = batch.get(position).expect("a run lies within its batch");
-    let found = |mark: Option<SessionMark>, args| {
-        if !panics.is_empty()
-            && let Some(command) = during(Task::Serve(args), || find_panicked(panics, args))
-        {
-            return Resolved::Panicked(mark, command);
+    let (mark, args) = match request {
+        Request::InSession(mark, args) => (Some(mark), args),
+        Request::Command(args) => {
+            session::parse_do(args).map_or((None, args), |(mark, inner)| (Some(mark), inner))
         }
-        match (during(Task::Serve(args), || TABLE.resolve(args)), mark) {
-            (Ok(command), Some(mark)) => Resolved::InSession(mark, command, args),
-            (Ok(command), None) => Resolved::Command(command, args),
-            (Err(error), _) => Resolved::Invalid(error, args),
-        }
+        Request::Refused(error) => return Resolved::Refused(error),
+        Request::Malformed(error) => return Resolved::Malformed(error),
     };
-    match request {
-        Request::InSession(mark, args) => found(Some(mark), args),
-        Request::Command(args) => match session::parse_do(args) {
-            Some((mark, inner)) => found(Some(mark), inner),
-            None => found(None, args),
-        },
-        Request::Refused(error) => Resolved::Refused(error),
-        Request::Malformed(error) => Resolved::Malformed(error),
+    if !panics.is_empty()
+        && let Some(command) = during(Task::Serve(args), || find_panicked(panics, args))
+    {
+        return Resolved::Panicked(mark, command);
+    }
+    match during(Task::Serve(args), || TABLE.resolve(args)) {
+        Ok(command) => Resolved::Command((command, args), mark),
+        Err(error) => Resolved::Invalid(error, args),
     }
 }
 
@@ -58,24 +54,35 @@ fn find_panicked(panics: &Panics, args: Args<'_>) -> Option<&'static Spec> {
     (!command.has(Trait::OpensTransaction)).then_some(command)
 }
 
-impl Resolved<'_> {
+impl<'a> Resolved<'a> {
     /// What a panic while it is routed is attributed to.
     #[inline]
     pub fn task(&self) -> Task<'_> {
         Task::Serve(match self {
-            Resolved::Command(_, args)
-            | Resolved::InSession(_, _, args)
-            | Resolved::Invalid(_, args) => *args,
+            Resolved::Command((_, args), _) | Resolved::Invalid(_, args) => *args,
             _ => Args::new(0, &[]),
         })
     }
 
     #[inline]
+    pub fn call(&self) -> Option<CommandArgs<'a>> {
+        if let Resolved::Command(call, _) = self { Some(*call) } else { None }
+    }
+
+    #[inline]
     pub fn command(&self) -> Option<&'static Spec> {
-        match self {
-            Resolved::Command(command, _) | Resolved::InSession(_, command, _) => Some(command),
-            _ => None,
-        }
+        self.call().map(|(command, _)| command)
+    }
+
+    #[inline]
+    pub fn mark(&self) -> Option<SessionMark> {
+        if let Resolved::Command(_, mark) = self { *mark } else { None }
+    }
+
+    /// The command of an invalid request, if it exists and takes that many arguments.
+    pub fn invalid_call(&self) -> Option<CommandArgs<'a>> {
+        let Resolved::Invalid(_, args) = *self else { return None };
+        Some((TABLE.named(args).ok().filter(|command| command.takes(args.len()))?, args))
     }
 
     #[inline]
@@ -86,17 +93,12 @@ impl Resolved<'_> {
     /// Whether a proxy has numbered it. It then goes through the log even if it only reads.
     #[inline]
     pub fn is_numbered_by_proxy(&self) -> bool {
-        matches!(self, Resolved::InSession(mark, ..) if mark.session.is_pooled())
+        self.mark().is_some_and(|mark| mark.session.is_pooled())
     }
 
     /// Whether it is a write that may make the store grow.
     pub fn grows(&self) -> bool {
-        match self {
-            Resolved::Command(command, args) | Resolved::InSession(_, command, args) => {
-                command.is_write() && TABLE.grows(command, *args)
-            }
-            _ => false,
-        }
+        self.call().is_some_and(|(command, args)| command.is_write() && TABLE.grows(command, args))
     }
 
     /// Whether it is a local command that needs the store, or some of the turn's work budget.
@@ -109,9 +111,8 @@ impl Resolved<'_> {
     }
 
     /// Whether it can be answered although the store is hidden.
-    pub fn ignores_store(&self, backend: &Backend) -> bool {
-        self.has(Trait::IgnoresStore)
-            || self.has(Trait::ShowsTotals) && !backend.replica.is_mid_entry()
+    pub fn ignores_store(&self, replica: &Replica) -> bool {
+        self.has(Trait::IgnoresStore) || self.has(Trait::ShowsTotals) && !replica.is_mid_entry()
     }
 
     /// Whether the commands after it can be judged only once it has been routed. It may block or

@@ -4,7 +4,7 @@
 //! arguments, is reported at once and makes `EXEC` fail. Any other invalid command is queued, and
 //! its error becomes an element of `EXEC`'s reply.
 
-use crate::kv::dispatch::{Spec, Trait, logged};
+use crate::kv::dispatch::{CommandArgs, Spec, Trait, logged};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -16,37 +16,21 @@ use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::ClientId;
 
-/// Queues a command if the client has an open transaction. Returns `None` if it has none, or if the
-/// command is never queued.
-#[inline]
+/// Queues a command in its client's open transaction, or aborts that transaction.
 pub(super) fn queue_command(
     backend: &mut Backend,
     id: ClientId,
-    command: &'static Spec,
-    args: Args<'_>,
-) -> Option<Reply> {
-    backend.clients.get(id)?.block.transaction.as_ref()?;
-    queue_in_transaction(backend, id, command, args)
-}
-
-#[inline(never)]
-fn queue_in_transaction(
-    backend: &mut Backend,
-    id: ClientId,
-    command: &'static Spec,
-    args: Args<'_>,
-) -> Option<Reply> {
+    (command, args): CommandArgs<'_>,
+    is_in_session: bool,
+) -> Reply {
+    let client = backend.clients.get(id).expect("it has just been admitted");
     let refused =
-        backend.growth_refusal_for(backend.clients.get(id)?).filter(|_| TABLE.grows(command, args));
-    let loading =
-        backend.loading_refusal(backend.clients.get(id)?.settings.read_mode, command.is_write());
-    let queued = backend.clients.find(id)?.block.transaction.as_ref()?;
-    let queued_bytes = queued.arena.len();
+        backend.growth_refusal_for(client, is_in_session).filter(|_| TABLE.grows(command, args));
+    let loading = backend.loading_refusal(client.settings.read_mode, command.is_write());
+    let queued = client.block.transaction.as_ref().expect("it is open");
     // A watched key costs EXEC as much as an argument.
-    let queued_args = queued.args + backend.clients.get(id)?.block.watched.len();
-    if command.has(Trait::NeverQueued) {
-        return None;
-    }
+    let (queued_bytes, queued_args) =
+        (queued.arena.len(), queued.args + client.block.watched.len());
     let sizes = backend.replica.store().sizes();
     backend.expect_copy(queued_bytes + args.encoded().len());
     let problem = match (loading, refused) {
@@ -61,17 +45,22 @@ fn queue_in_transaction(
         }
         _ => reserve(&mut backend.clients, args.encoded().len()).err(),
     };
-    let transaction = backend.clients.find(id)?.block.transaction.as_mut()?;
-    match problem {
-        Some(problem) => {
-            transaction.is_aborted = true;
-            Some(problem)
-        }
-        None => {
-            transaction.push(Ok(command), args);
-            Some(Reply::Simple("QUEUED"))
-        }
-    }
+    push_or_abort(&mut backend.clients, id, (Ok(command), args), problem)
+}
+
+fn push_or_abort(
+    clients: &mut Clients,
+    id: ClientId,
+    (command, args): (Result<&'static Spec, CommandError>, Args<'_>),
+    problem: Option<Reply>,
+) -> Reply {
+    let transaction = clients.find(id).and_then(|client| client.block.transaction.as_mut());
+    let transaction = transaction.expect("it is open");
+    transaction.is_aborted |= problem.is_some();
+    problem.unwrap_or_else(|| {
+        transaction.push(command, args);
+        Reply::Simple("QUEUED")
+    })
 }
 
 /// Reserves memory for one more queued command with `args_bytes` of arguments.
@@ -104,20 +93,7 @@ pub(super) fn queue_invalid(
         true => Some(error.reply()),
         false => reserve(clients, args.encoded().len()).err(),
     };
-    let Some(transaction) = clients.find(id).and_then(|client| client.block.transaction.as_mut())
-    else {
-        return error.reply();
-    };
-    match refused {
-        Some(refused) => {
-            transaction.is_aborted = true;
-            refused
-        }
-        None => {
-            transaction.push(Err(error), args);
-            Reply::Simple("QUEUED")
-        }
-    }
+    push_or_abort(clients, id, (Err(error), args), refused)
 }
 
 /// Redis's error for a transaction that EXEC refuses as a whole.
@@ -150,25 +126,22 @@ pub fn has_write<'a>(client: &Client, commands: impl Iterator<Item = &'a Spec>) 
     false
 }
 
-/// The reply to a command that is refused with `error`, which also ends or aborts a transaction.
+/// The reply to a request that is refused with `error`. An open transaction will then fail at
+/// `EXEC`, or ends now if that is the refused command.
 pub(super) fn refuse_in_transaction(
     clients: &mut Clients,
     id: ClientId,
-    command: &Spec,
+    command: Option<&Spec>,
     error: Reply,
 ) -> Reply {
-    let is_open = clients.get(id).is_some_and(|client| client.block.transaction.is_some());
-    if is_open && command.has(Trait::RunsTransaction) {
-        return clients.refuse_transaction(id, abort_because(&error));
+    let open = clients.find(id).and_then(|client| client.block.transaction.as_mut());
+    match (open, command) {
+        (Some(_), Some(command)) if command.has(Trait::RunsTransaction) => {
+            return clients.refuse_transaction(id, abort_because(&error));
+        }
+        // A proxy sends these on its own behalf, also between its client's `MULTI` and `EXEC`.
+        (None, _) | (_, Some(Spec { name: "proxy|open" | "proxy|release", .. })) => {}
+        (Some(transaction), _) => transaction.is_aborted = true,
     }
-    abort_transaction(clients, id);
     error
-}
-
-/// Makes an open transaction fail at `EXEC`, because one of its commands was refused.
-pub(super) fn abort_transaction(clients: &mut Clients, id: ClientId) {
-    if let Some(transaction) = clients.find(id).and_then(|client| client.block.transaction.as_mut())
-    {
-        transaction.is_aborted = true;
-    }
 }

@@ -38,8 +38,6 @@ mod halt;
 mod leading;
 mod memory_limit;
 mod omissions;
-mod outcome_window;
-mod part_sizes;
 mod reservations;
 mod scripts;
 mod versions;

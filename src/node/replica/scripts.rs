@@ -29,8 +29,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::outcome_window::OutcomeWindow;
-use super::part_sizes::{PARTS_IN_FLIGHT, PartSizes};
 use super::{Omitted, Replica};
 use crate::kv::dispatch::{Audience, Task, during};
 use crate::kv::engine::work::Until;
@@ -41,6 +39,7 @@ use crate::kv::script::{Outcomes, Refusal, Timer};
 use crate::kv::state::uploads::Uploaded;
 use crate::kv::trial::{Attempt, Growth, Step, Trial, has_scripts, is_replayable, upload_step};
 use crate::limits;
+use crate::node::flow::{OutcomeWindow, PARTS_IN_FLIGHT, PartSizes};
 use crate::node::replies::refusal;
 use crate::proto::batch::{Batch, BatchKey, BatchStatus, commands_of, key_of};
 use crate::proto::empty_payload::Part;

@@ -25,7 +25,7 @@ use crate::node::replica::Replica;
 use crate::proto::args::Args;
 use crate::proto::proxy::Note;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_nil, push_number};
-use crate::types::ClientId;
+use crate::types::{ClientId, LogIndex};
 
 /// The reply to `RESET`.
 const RESET: Reply = Reply::Simple("RESET");
@@ -160,15 +160,16 @@ impl Subscriptions {
         replica: &Replica,
         clients: &mut Clients,
         origin: Origin,
-        action: Action,
-        args: Args<'_>,
+        (action, args): (Action, Args<'_>),
+        barrier: Option<LogIndex>,
     ) -> Option<Reply> {
         let id = origin.client;
         let Some(protocol) = clients.protocol(id) else {
             return Some(Reply::OK);
         };
         let (history, names) = (replica.store().history(), args.skip(1));
-        let start = clients.find(id).map_or(history.end(), |it| self.start_for(it, history));
+        let after = barrier.zip(clients.get(id)).map(|(index, it)| index.max(it.last_write));
+        let start = self.start_after(after, history);
         let mut out = Vec::new();
         if action.is_start && clients.is_proxied(id) {
             // If the start has been dropped already, the next delivery disconnects the client.

@@ -37,7 +37,7 @@ use resumption::{Cursors, Proxied};
 use tracking::Trackers;
 use watches::Watches;
 
-use super::clients::{Client, Clients};
+use super::clients::Clients;
 use super::effect::Effect;
 use super::queues::{Queue, queue};
 use super::replica::Replica;
@@ -123,7 +123,7 @@ impl Subscriptions {
 
     /// Whether this client receives messages as arrays, which it could mistake for replies.
     #[inline]
-    pub fn listens_in_resp2(&mut self, clients: &mut Clients, id: ClientId) -> bool {
+    pub fn listens_in_resp2(&self, clients: &Clients, id: ClientId) -> bool {
         let listens = self.is_subscriber(id) || self.watches.of_client(id) > 0;
         listens && clients.protocol(id) == Some(Protocol::Resp2)
     }
@@ -216,8 +216,7 @@ impl Subscriptions {
     /// Where a client's new subscription starts: right after the read index of its barrier,
     /// although this turn may have applied more. Many clients publish without awaiting the
     /// confirmation.
-    fn start_for(&self, client: &mut Client, history: &History) -> Position {
-        let after = client.barrier_index.take().map(|index| index.max(client.last_write));
+    fn start_after(&self, after: Option<LogIndex>, history: &History) -> Position {
         let later = self.entry_starts.iter().find(|(index, _)| after.is_some_and(|it| *index > it));
         later.map_or(history.end(), |(_, start)| *start)
     }

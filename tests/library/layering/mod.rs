@@ -34,13 +34,13 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "node",
         "notices trace panics effect queues replies requests status facts shutdown compaction contacts \
-         priority bulk_limit write_window clients telemetry replica auth membership snapshots \
+         priority flow clients telemetry replica auth membership snapshots \
          integrity subscriptions backend frontend environment input Node queries inspection apply \
-         turn housekeeping lost_files recount routing",
+         timers turn housekeeping lost_files recount routing",
     ),
     (
         "node::frontend",
-        "client_list transaction access monitor redirect resolved data waiting blockers gate local \
+        "client_list transaction access monitor resolved data waiting blockers admission local \
          Frontend dispatch pipeline",
     ),
 ];

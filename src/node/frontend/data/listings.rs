@@ -139,7 +139,7 @@ mod tests {
         let address = "127.0.0.1:1".parse().unwrap();
         let info = ClientInfo { id: 1, address, local_address: address };
         clients.arrive(Instant::ZERO, id, info);
-        clients.open_slot(id).unwrap()
+        clients.open_slot(id, None).0
     }
 
     fn begin(listings: &mut Listings, origin: Origin, pattern: &[u8]) -> Option<Reply> {

@@ -29,10 +29,8 @@ use std::time::Duration;
 
 use busy::Busy;
 use gateway::Gateway;
-use listings::Listings;
-use long_read::LongRead;
-use pending_reads::Responder;
 pub use pending_reads::{MAY_SUCCEED, probe};
+use pending_reads::{Responder, SlowReads};
 use reads::Reads;
 use uploads::Uploader;
 use writes::OwnBatch;
@@ -43,19 +41,41 @@ use crate::kv::dispatch::logged::{Logged, Owned, is_exec};
 use crate::kv::dispatch::{CommandArgs, Executor, Flags, ReadMode, Spec, Trait};
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
+use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::kv::trial::has_script;
 use crate::limits::{self, scaled};
 use crate::node::backend::Backend;
-use crate::node::clients::{Client, Clients, Origin};
+use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replica::Replica;
 use crate::node::replies::{loading, not_done, not_executed};
+use crate::node::snapshots::Snapshots;
+use crate::proto::frame::SessionMark;
 use crate::proto::message::GrowthRefusal;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::recount;
 use crate::testing::{Mark, reached};
 use crate::types::{Boot, ClientId, Instant, LogIndex};
+
+/// What orders a command among others, apart from its arguments.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Routing {
+    /// Its session and its number there.
+    pub mark: Option<SessionMark>,
+    /// Whether a read must take its place in the open batch, after or between its connection's writes.
+    pub in_batch: bool,
+    /// The read index of the barrier that it has passed. A read then needs no other.
+    pub barrier: Option<LogIndex>,
+}
+
+impl Routing {
+    /// Whether a command goes through the log. A read does if a proxy has numbered it.
+    #[inline]
+    fn is_logged(&self, command: &Spec) -> bool {
+        command.is_write() || self.mark.is_some_and(|mark| mark.session.is_pooled())
+    }
+}
 
 /// All data commands between their routing and their reply.
 #[derive(Debug)]
@@ -66,13 +86,11 @@ pub struct DataPath {
     pub busy: Busy,
     /// This node's own batch, while it is being applied.
     own_batch: Option<OwnBatch>,
-    listings: Listings,
-    long_read: Option<LongRead>,
+    slow_reads: SlowReads,
     /// This turn's work budget for commands that are answered immediately.
     immediate_until: Until,
-    /// Whether the last write was an upload, or a script that has filled its connection's window. The
-    /// caller that routed it resets this.
-    pub has_filled_window: bool,
+    /// The larger budget for those that are answered while the store is hidden.
+    hidden_store_until: Until,
     /// See [`crate::kv::trial::Growth::is_unpredictable`].
     has_moved_keys: bool,
     pub rng: Rng,
@@ -86,10 +104,9 @@ impl DataPath {
             reads: Reads::new(boot, config.limits.turn_work),
             busy: Busy::default(),
             own_batch: None,
-            listings: Listings::default(),
-            long_read: None,
+            slow_reads: SlowReads::default(),
             immediate_until: Until::default(),
-            has_filled_window: false,
+            hidden_store_until: Until::default(),
             has_moved_keys: false,
             rng: Rng::new(seed),
         }
@@ -100,30 +117,29 @@ impl DataPath {
         self.gateway.is_idle()
             && self.uploader.is_empty()
             && self.reads.is_idle()
-            && self.listings.is_empty()
+            && self.slow_reads.listings.is_empty()
             && !self.has_long_read()
     }
 
     #[inline]
     pub fn has_long_read(&self) -> bool {
-        self.long_read.is_some()
+        self.slow_reads.current.is_some()
     }
 
     pub fn long_reader(&self) -> Option<ClientId> {
-        self.long_read.as_ref().map(|read| read.origin.client)
+        self.slow_reads.current.as_ref().map(|read| read.origin.client)
     }
 
     /// Whether a long read or a half-applied command keeps other commands away from the store.
     #[inline]
-    pub fn is_store_busy(&self, backend: &Backend) -> bool {
-        let is_exposed = is_on(Mutation::TrialIsVisible) && backend.replica.is_in_trial();
-        self.has_long_read() || backend.replica.machine().is_mid_command() && !is_exposed
+    pub fn is_store_busy(&self, replica: &Replica) -> bool {
+        let is_exposed = is_on(Mutation::TrialIsVisible) && replica.is_in_trial();
+        self.has_long_read() || replica.machine().is_mid_command() && !is_exposed
     }
 
     /// Whether a script on this node has started and not ended.
-    pub fn runs_script(&self, backend: &Backend) -> bool {
-        backend.replica.is_running_script()
-            || self.has_long_read() && backend.replica.store().scripts.has_script()
+    pub fn runs_script(&self, replica: &Replica) -> bool {
+        replica.is_running_script() || self.has_long_read() && replica.store().scripts.has_script()
     }
 
     /// Grants a turn's worth of work to the commands that are answered immediately.
@@ -135,53 +151,93 @@ impl DataPath {
 
     /// Whether immediate commands have used up their budget, or the store is busy.
     #[inline]
-    pub fn is_budget_spent(&self, backend: &Backend) -> bool {
-        backend.replica.store().work().is_over(self.immediate_until) || self.is_store_busy(backend)
+    pub fn is_budget_spent(&self, replica: &Replica) -> bool {
+        replica.store().work().is_over(self.immediate_until) || self.is_store_busy(replica)
     }
 
-    /// Routes a data command. A read must be `in_batch` if a write of its connection is unapplied.
+    #[inline]
+    pub fn renew_hidden_store_budget(&mut self, store: &Store) {
+        self.hidden_store_until = store.work().until(limits::TURN_WORK * 4);
+    }
+
+    /// Whether a local command must wait for a later turn.
+    pub fn lacks_budget(&self, replica: &Replica, ignores_store: bool) -> bool {
+        match ignores_store && self.is_store_busy(replica) {
+            // A long read has usually spent the ordinary budget, and a parked command would not be
+            // routed before the store is free again.
+            true => replica.store().work().is_over(self.hidden_store_until),
+            false => self.is_budget_spent(replica),
+        }
+    }
+
+    /// Routes a data command that has been admitted.
+    #[inline]
     pub fn route(
         &mut self,
         backend: &mut Backend,
         now: Instant,
         origin: Origin,
-        (command, args): CommandArgs<'_>,
-        in_batch: bool,
+        call @ (command, args): CommandArgs<'_>,
+        routing: &Routing,
         effects: &mut Vec<Effect>,
     ) {
-        // A transaction has been checked already, by the commands that its client has sent.
-        let may_repeat = command.is_write() && !is_repeatable(command) && !is_exec(command.code);
-        if may_repeat && backend.clients.refuses_resend(now, origin, [args], effects) {
-            return;
-        }
-        if self.needs_upload(backend, origin, (command, args)) {
-            return self.upload(backend, now, origin, Owned::copy_of(command, args));
-        }
-        backend.telemetry.tracer.begin(now, origin, command);
-        if is_logged(backend, origin, command) {
-            count_in_batch(&mut backend.clients, origin.client);
-            match backend.clients.find(origin.client).and_then(|client| client.mark.take()) {
-                None => {
-                    backend.clients.note_write(origin);
-                    self.push_scoped(backend, now, origin, (command, args), command);
-                }
-                Some(mark) => {
-                    if !command.is_write() {
-                        self.try_read(backend, now, origin, (command, args));
-                    }
-                    let marked =
-                        Logged::InSession { mark, inner: command.logged(args) }.encode(&TABLE);
-                    self.push_scoped(backend, now, origin, (marked.spec, marked.args()), command);
-                }
-            }
-        } else if in_batch {
-            count_in_batch(&mut backend.clients, origin.client);
-            self.gateway.push_read(now, origin, command, args);
+        if routing.is_logged(command) {
+            self.route_logged(backend, now, origin, call, routing, effects);
         } else {
-            self.route_read(backend, now, origin, (command, args), effects);
+            backend.telemetry.tracer.begin(now, origin, command);
+            if routing.in_batch {
+                backend.clients.join_batch(origin, false);
+                self.gateway.push_read(now, origin, command, args);
+            } else {
+                self.route_read(backend, now, origin, call, routing.barrier.is_some(), effects);
+            }
         }
         if command.has(Trait::ListsKeys) {
             backend.clients.note_listing(origin);
+        }
+    }
+
+    fn route_logged(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        call @ (command, args): CommandArgs<'_>,
+        routing: &Routing,
+        effects: &mut Vec<Effect>,
+    ) {
+        // A transaction has been checked already, by the commands that its client has sent.
+        let may_repeat =
+            routing.mark.is_none() && !is_repeatable(command) && !is_exec(command.code);
+        if may_repeat && backend.clients.refuses_resend(now, origin, [args], effects) {
+            return;
+        }
+        if self.needs_upload(backend, call, routing) {
+            return self.upload(backend, now, origin, Owned::copy_of(command, args), routing);
+        }
+        self.begin_logged(backend, now, origin, call, routing);
+        match routing.mark {
+            None => self.push_scoped(backend, now, origin, call, command),
+            Some(mark) => {
+                let marked = Logged::InSession { mark, inner: command.logged(args) }.encode(&TABLE);
+                self.push_scoped(backend, now, origin, (marked.spec, marked.args()), command);
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn begin_logged(
+        &self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        call: CommandArgs<'_>,
+        routing: &Routing,
+    ) {
+        backend.telemetry.tracer.begin(now, origin, call.0);
+        backend.clients.join_batch(origin, routing.mark.is_none());
+        if !call.0.is_write() {
+            self.try_read(&backend.replica, now, origin, call);
         }
     }
 
@@ -191,12 +247,12 @@ impl DataPath {
     pub fn needs_upload(
         &self,
         backend: &Backend,
-        origin: Origin,
         (command, args): CommandArgs<'_>,
+        routing: &Routing,
     ) -> bool {
         args.encoded().len() > self.uploader.unsplit_bytes
             && !command.flags.contains(Flags::BLOCKING)
-            && is_logged(backend, origin, command)
+            && routing.is_logged(command)
             && (args.encoded().len() > scaled(limits::COMMAND_BYTES)
                 || backend.growth_refusal() != Some(GrowthRefusal::Disk)
                 || !has_script(command.logged(args)))
@@ -210,25 +266,18 @@ impl DataPath {
         now: Instant,
         origin: Origin,
         mut command: Owned,
+        routing: &Routing,
     ) {
         let sent = command.spec;
-        backend.telemetry.tracer.begin(now, origin, sent);
-        count_in_batch(&mut backend.clients, origin.client);
-        if !sent.is_write() {
-            self.try_read(backend, now, origin, (sent, command.args()));
-        }
-        match backend.clients.find(origin.client).and_then(|client| client.mark.take()) {
-            None => backend.clients.note_write(origin),
-            Some(mark) => {
-                command.wrap(Logged::InSession { mark, inner: command.logged() }.header(&TABLE))
-            }
+        self.begin_logged(backend, now, origin, (sent, command.args()), routing);
+        if let Some(mark) = routing.mark {
+            command.wrap(Logged::InSession { mark, inner: command.logged() }.header(&TABLE));
         }
         if let Some((scope, user)) = writes::needed_scope(backend, origin, command.logged(), sent) {
             let wrapper = Logged::Scoped { scope, user: user.as_bytes(), inner: command.logged() };
             command.wrap(wrapper.header(&TABLE));
         }
         self.uploader.start(backend, origin, command);
-        self.has_filled_window = true;
     }
 
     /// Continues the uploads, and frees those that were abandoned.
@@ -257,75 +306,62 @@ impl DataPath {
     /// one.
     fn try_read(
         &self,
-        backend: &Backend,
+        replica: &Replica,
         now: Instant,
         origin: Origin,
         (spec, args): CommandArgs<'_>,
     ) {
         // The leader tries a script anyway.
-        if self.is_budget_spent(backend) || has_script(spec.logged(args)) {
+        if self.is_budget_spent(replica) || has_script(spec.logged(args)) {
             return;
         }
         let rng = Rng::new(0);
-        let context = backend.replica.read_context(now, &rng);
+        let context = replica.read_context(now, &rng);
         let executor = Executor::for_read(&TABLE, &context, self.immediate_until);
         context.store.within(origin.scope, || executor.run(spec, args, &mut None));
     }
 
     /// Routes a read that follows no unapplied write on its connection.
+    #[inline]
     fn route_read(
         &mut self,
         backend: &mut Backend,
         now: Instant,
         mut origin: Origin,
         (command, args): CommandArgs<'_>,
+        has_passed_barrier: bool,
         effects: &mut Vec<Effect>,
     ) {
         // An earlier pending read will see a later state, so this one must not overtake it.
-        let Some(client) = backend.clients.get(origin.client) else { return };
+        let Some(client) = backend.clients.find(origin.client) else { return };
         let (follows_read, read_mode) = (client.reading > 0, client.settings.read_mode);
         let replica = &mut backend.replica;
         let leased = leased_index(replica, now, read_mode);
-        let is_current = client.is_covered || leased.is_some() && !replica.has_unapplied();
+        let is_current = has_passed_barrier || leased.is_some() && !replica.has_unapplied();
         origin.scope.is_stale = read_mode == ReadMode::Stale;
-        let is_at_once = origin.scope.is_stale || is_current && !follows_read;
-        if is_at_once && leased.is_some() {
+        if !origin.scope.is_stale && (!is_current || follows_read) {
+            client.reading += 1;
+            return self.reads.push(now, leased, origin, (command, args));
+        }
+        if leased.is_some() {
             reached(Mark::LeaseRead);
         }
         // The connection's deferred reads go first.
-        let has_time = !follows_read && !self.is_budget_spent(backend);
-        if is_at_once
-            && has_time
-            && !pending_reads::awaits_memory(backend.replica.store(), origin, command, args)
+        if follows_read
+            || self.is_budget_spent(&backend.replica)
+            || pending_reads::awaits_memory(backend.replica.store(), origin, command, args)
         {
-            let context = backend.replica.read_context(now, &self.rng);
-            let mut responder = Responder {
-                clients: &mut backend.clients,
-                subscriptions: &mut backend.subscriptions,
-                prevailing: backend.members.rivals.prevailing(),
-                contacts: &backend.contacts,
-                listings: &mut self.listings,
-                long_read: &mut self.long_read,
-                slice_work: backend.config.limits.turn_work,
-                script_settings: *backend.replica.script_settings(),
-                effects,
-            };
-            responder.answer(origin, command, &context, args);
-        } else {
-            if let Some(client) = backend.clients.find(origin.client) {
-                client.reading += 1;
-            }
-            match is_at_once {
-                true => self.reads.defer(now, origin, command, args),
-                false => self.reads.push(now, leased, origin, (command, args)),
-            }
+            backend.clients.find(origin.client).into_iter().for_each(|it| it.reading += 1);
+            return self.reads.defer(now, origin, command, args);
         }
+        let (mut responder, replica, _) = Responder::of(backend, &mut self.slow_reads, effects);
+        responder.answer(origin, command, &replica.read_context(now, &self.rng), args);
     }
 
     /// Whether reads are ready, and only wait for a turn in which the store is free.
     #[inline]
-    pub fn has_ready_reads(&self, backend: &Backend) -> bool {
-        self.reads.is_cut_short() && !backend.snapshots.is_loading() || !self.listings.is_empty()
+    pub fn has_ready_reads(&self, snapshots: &Snapshots) -> bool {
+        self.reads.is_cut_short() && !snapshots.is_loading() || !self.slow_reads.listings.is_empty()
     }
 
     /// Whether any batch or read group exists. On a follower without clients, none does.
@@ -404,22 +440,22 @@ impl DataPath {
     }
 
     /// Schedules everything pending to be sent to the leader again.
-    pub fn resend_all(&mut self, backend: &Backend) {
+    pub fn resend_all(&mut self, replica: &Replica) {
         self.gateway.resend();
-        self.reads.start_over(backend.replica.raft().commit_index());
+        self.reads.start_over(replica.raft().commit_index());
     }
 
     /// Closes this turn's write batch and read group.
     #[inline]
-    pub fn seal_turn(&mut self, backend: &Backend, now: Instant) {
-        if !self.keeps_batch_open(backend) {
+    pub fn seal_turn(&mut self, replica: &Replica, now: Instant) {
+        if !self.keeps_batch_open(replica) {
             self.gateway.end_batch();
         }
         self.gateway.update_window(now);
-        self.reads.end_turn(backend.replica.last_applied());
+        self.reads.end_turn(replica.last_applied());
     }
 
-    /// How many bytes may be read from a connection now; see `write_window.rs`. The connection has
+    /// How many bytes may be read from a connection now; see `node/flow`. The connection has
     /// sent `partial_bytes` of its next command, and this turn has read `taken_bytes` in all.
     #[inline]
     pub fn read_allowance(
@@ -466,7 +502,7 @@ impl DataPath {
     pub fn observe_work(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
         // The other half is for the replies and notes that are on their way when commits stop.
         let commit_time = || busy::uncertainty(&backend.config, backend.decision_timeout()) / 2;
-        let is_working = self.is_store_busy(backend)
+        let is_working = self.is_store_busy(&backend.replica)
             || backend.replica.is_sequencing(now, commit_time)
             || backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica);
         if is_working || self.busy.is_tracking() {
@@ -476,7 +512,7 @@ impl DataPath {
                 &mut backend.clients,
                 effects,
             );
-            self.busy.track(backend, now, is_working, self.runs_script(backend), effects);
+            self.busy.track(backend, now, is_working, self.runs_script(&backend.replica), effects);
         }
     }
 
@@ -489,8 +525,9 @@ impl DataPath {
         effects: &mut Vec<Effect>,
     ) {
         if self.has_long_read() {
-            let read = self.long_read.take();
-            self.long_read = read.and_then(|read| read.advance(backend, now, &self.rng, effects));
+            let read = self.slow_reads.current.take();
+            self.slow_reads.current =
+                read.and_then(|read| read.advance(backend, now, &self.rng, effects));
         }
     }
 
@@ -502,29 +539,34 @@ impl DataPath {
         now: Instant,
         effects: &mut Vec<Effect>,
     ) {
-        if self.listings.is_empty() || self.is_store_busy(backend) {
+        if self.slow_reads.listings.is_empty() || self.is_store_busy(&backend.replica) {
             return;
         }
         if let Some(percent) = backend.snapshots.loading_percent() {
             // The state machine is incomplete while a snapshot is loading.
-            for origin in self.listings.abandon() {
+            for origin in self.slow_reads.listings.abandon() {
                 backend.clients.answer(origin, loading(percent), effects);
             }
         }
-        self.listings.advance(backend.replica.store(), now, &mut backend.clients, effects);
+        self.slow_reads.listings.advance(
+            backend.replica.store(),
+            now,
+            &mut backend.clients,
+            effects,
+        );
     }
 
     /// Refuses every read that takes several turns, because the node is stopping.
     pub fn refuse_long_reads(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
-        let read = self.long_read.take().map(|read| read.origin);
-        for origin in self.listings.abandon().chain(read) {
+        let read = self.slow_reads.current.take().map(|read| read.origin);
+        for origin in self.slow_reads.listings.abandon().chain(read) {
             clients.answer(origin, not_done(Duration::ZERO), effects);
         }
     }
 
     /// Refuses the long read, because a snapshot is about to replace the state.
     pub fn abort_long_read(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
-        if let Some(read) = self.long_read.take() {
+        if let Some(read) = self.slow_reads.current.take() {
             clients.answer(read.origin, loading(0), effects);
         }
     }
@@ -557,18 +599,4 @@ pub fn leased_index(replica: &mut Replica, now: Instant, mode: ReadMode) -> Opti
     replica.raft_mut().note_lease_read(now);
     let has_lease = replica.raft().has_lease(now) && replica.overdue(now).is_none();
     has_lease.then(|| replica.raft().commit_index())
-}
-
-/// Whether a command goes through the log. A read does if a proxy has numbered it.
-#[inline]
-fn is_logged(backend: &Backend, origin: Origin, command: &Spec) -> bool {
-    let is_numbered_by_proxy =
-        |client: &Client| client.mark.is_some_and(|it| it.session.is_pooled());
-    command.is_write() || backend.clients.get(origin.client).is_some_and(is_numbered_by_proxy)
-}
-
-fn count_in_batch(clients: &mut Clients, id: ClientId) {
-    if let Some(client) = clients.find(id) {
-        client.writing += 1;
-    }
 }

@@ -20,9 +20,11 @@ use crate::kv::state::scripts::ScriptSettings;
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::limits::{self, scaled};
+use crate::node::backend::Backend;
 use crate::node::clients::{Client, Clients, Login, Origin};
 use crate::node::contacts::Contacts;
 use crate::node::effect::Effect;
+use crate::node::replica::Replica;
 use crate::node::subscriptions::{Reachable, Subscriptions};
 use crate::node::telemetry::latencies::Took;
 use crate::node::telemetry::slowlog::{Slowlog, note_costly_read};
@@ -128,7 +130,7 @@ impl HeldReads {
         let mut next = next;
         while self.is_due(next, position)
             && !context.store.work().is_over(until)
-            && responder.long_read.is_none()
+            && responder.slow_reads.current.is_none()
         {
             if next.is_multiple_of(limits::WARMED_KEYS) {
                 let ahead = self.reads[next..].iter().take(limits::WARMED_KEYS);
@@ -183,6 +185,14 @@ pub fn probe(store: &Store, command: &Spec, args: Args<'_>) -> Reply {
     if may_end_wait(store, command, args) { MAY_SUCCEED } else { Reply::NilArray }
 }
 
+/// The reads that take several turns.
+#[derive(Default, Debug)]
+pub struct SlowReads {
+    pub listings: Listings,
+    /// It keeps every other command away from the store.
+    pub current: Option<LongRead>,
+}
+
 /// What is needed to deliver the result of a read.
 pub struct Responder<'a> {
     pub clients: &'a mut Clients,
@@ -190,15 +200,34 @@ pub struct Responder<'a> {
     /// The cluster to which this one yields, even if the store has no fence yet.
     pub prevailing: Option<crate::types::Lineage>,
     pub contacts: &'a Contacts,
-    pub listings: &'a mut Listings,
-    pub long_read: &'a mut Option<LongRead>,
+    pub slow_reads: &'a mut SlowReads,
     /// The work after which one read is interrupted.
     pub slice_work: u64,
     pub script_settings: ScriptSettings,
     pub effects: &'a mut Vec<Effect>,
 }
 
-impl Responder<'_> {
+impl<'a> Responder<'a> {
+    /// Also returns the components that its callers need beside it.
+    #[inline]
+    pub fn of(
+        backend: &'a mut Backend,
+        slow_reads: &'a mut SlowReads,
+        effects: &'a mut Vec<Effect>,
+    ) -> (Responder<'a>, &'a mut Replica, &'a mut Slowlog) {
+        let responder = Responder {
+            clients: &mut backend.clients,
+            subscriptions: &mut backend.subscriptions,
+            prevailing: backend.members.rivals.prevailing(),
+            contacts: &backend.contacts,
+            slow_reads,
+            slice_work: backend.config.limits.turn_work,
+            script_settings: *backend.replica.script_settings(),
+            effects,
+        };
+        (responder, &mut backend.replica, backend.telemetry.slowlog())
+    }
+
     /// Answers one read. A read that would stall the loop is started here and answered later.
     pub fn answer(
         &mut self,
@@ -244,7 +273,7 @@ impl Responder<'_> {
         }
         let is_long = command.has(Trait::ListsKeys) && context.store.stored() > limits::KEYS_SLICE;
         let reply = match is_long {
-            true => self.listings.begin(origin, args),
+            true => self.slow_reads.listings.begin(origin, args),
             false => {
                 let (until, mut resume) = (context.store.work().until(self.slice_work), None);
                 let (before, start) = (store.lookups(), store.work().until(0));
@@ -261,7 +290,7 @@ impl Responder<'_> {
                     note_costly_read(self.clients, origin, command, args, took);
                 }
                 if reply.is_none() {
-                    let earlier = self.long_read.replace(LongRead::new(
+                    let earlier = self.slow_reads.current.replace(LongRead::new(
                         origin,
                         command,
                         args,

@@ -507,23 +507,13 @@ impl DataPath {
                 );
             }
         }
-        if backend.snapshots.is_loading() || self.is_store_busy(backend) {
+        if backend.snapshots.is_loading() || self.is_store_busy(&backend.replica) {
             // The state machine is not in a consistent state.
             return;
         }
-        let context = backend.replica.read_context(now, &self.rng);
-        let mut responder = Responder {
-            clients: &mut backend.clients,
-            subscriptions: &mut backend.subscriptions,
-            prevailing: backend.members.rivals.prevailing(),
-            contacts: &backend.contacts,
-            listings: &mut self.listings,
-            long_read: &mut self.long_read,
-            slice_work: backend.config.limits.turn_work,
-            script_settings: *backend.replica.script_settings(),
-            effects,
-        };
-        let slowlog = backend.telemetry.slowlog();
+        let (mut responder, replica, slowlog) =
+            Responder::of(backend, &mut self.slow_reads, effects);
+        let context = replica.read_context(now, &self.rng);
         self.reads.release(now, readable, &context, &mut responder, slowlog);
     }
 

@@ -94,7 +94,7 @@ impl BatchObserver for Answering<'_> {
                 &mut self.responder,
                 None,
             );
-            if reads.is_due(*next_read, position) || self.responder.long_read.is_some() {
+            if reads.is_due(*next_read, position) || self.responder.slow_reads.current.is_some() {
                 return false;
             }
         }
@@ -183,7 +183,6 @@ impl DataPath {
         }
         if is_script && let Some(client) = backend.clients.find(origin.client) {
             client.scripts.sent(now);
-            self.has_filled_window = client.scripts.is_full();
         }
     }
 
@@ -200,31 +199,26 @@ impl DataPath {
         let Some(own) = &mut self.own_batch else {
             return backend.replica.run_batch(batch, position, until, &mut ());
         };
-        let slice_work =
-            if until == Until::UNLIMITED { u64::MAX } else { backend.config.limits.turn_work };
+        let has_subscribers =
+            !backend.subscriptions.is_empty() || !backend.subscriptions.peers.is_empty();
+        let cluster_view = backend.config.cluster_view;
+        let (mut responder, replica, slowlog) =
+            Responder::of(backend, &mut self.slow_reads, effects);
+        if until == Until::UNLIMITED {
+            responder.slice_work = u64::MAX;
+        }
         let mut answering = Answering {
             took: Took::of(now.since(own.pending.since)),
-            has_subscribers: !backend.subscriptions.is_empty()
-                || !backend.subscriptions.peers.is_empty(),
-            cluster_view: backend.config.cluster_view,
+            has_subscribers,
+            cluster_view,
             own,
-            responder: Responder {
-                clients: &mut backend.clients,
-                subscriptions: &mut backend.subscriptions,
-                prevailing: backend.members.rivals.prevailing(),
-                contacts: &backend.contacts,
-                listings: &mut self.listings,
-                long_read: &mut self.long_read,
-                slice_work,
-                script_settings: *backend.replica.script_settings(),
-                effects,
-            },
-            latencies: &mut backend.telemetry.slowlog().latencies,
+            responder,
+            latencies: &mut slowlog.latencies,
             rng: &self.rng,
             now,
             until,
         };
-        let is_finished = backend.replica.run_batch(batch, position, until, &mut answering);
+        let is_finished = replica.run_batch(batch, position, until, &mut answering);
         if let Some(own) = self.own_batch.take_if(|_| is_finished) {
             let index = backend.replica.machine().last_applied();
             end_own(backend, now, index, batch, own);
@@ -247,11 +241,10 @@ impl DataPath {
     /// disk and cost each node a turn, so the commands that arrive meanwhile share one entry. The
     /// wait ends when that entry is durable or committed, so neither a slow leader disk nor later
     /// forwarded entries extend it.
-    pub(super) fn keeps_batch_open(&mut self, backend: &Backend) -> bool {
-        let arrived =
-            backend.replica.raft().durable_index().max(backend.replica.raft().commit_index());
-        let open_until = self.gateway.keep_open_until(backend.replica.raft().log().last_index());
-        let is_leader = backend.replica.raft().is_leader();
+    pub(super) fn keeps_batch_open(&mut self, replica: &Replica) -> bool {
+        let arrived = replica.raft().durable_index().max(replica.raft().commit_index());
+        let open_until = self.gateway.keep_open_until(replica.raft().log().last_index());
+        let is_leader = replica.raft().is_leader();
         open_until.is_some_and(|last| is_leader && arrived < last || self.busy.holds_writes())
     }
 

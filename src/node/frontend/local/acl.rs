@@ -30,8 +30,7 @@ pub fn change_users(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     if change.args().get(2) == Some(author.as_bytes()) {
         call.client().login = Login::User(author.into());
     }
-    call.client().writing += 1;
-    call.backend.clients.note_write(origin);
+    call.backend.clients.join_batch(origin, true);
     // A trial run cannot replay a change of users, so the change gets a batch of its own.
     let gateway = &mut call.data.gateway;
     gateway.end_batch();

@@ -15,6 +15,7 @@ use crate::node::backend::Backend;
 use crate::node::clients::Client;
 use crate::node::effect::Effect;
 use crate::node::frontend::client_list::{charge_client_scan, client_line, kind_of};
+use crate::node::replica::Replica;
 use crate::node::replies::SILENCE;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
@@ -38,7 +39,7 @@ pub fn list(backend: &Backend, now: Instant, list: &List) -> Reply {
     };
     let is_listed = |(id, client): &(ClientId, &Client)| match list {
         List::All => true,
-        List::Kind(kind) => *kind == kind_of(backend, *id),
+        List::Kind(kind) => *kind == kind_of(&backend.subscriptions, *id),
         List::Ids(_) => wanted.contains(&client.info.id),
     };
     let there = backend.clients.iter_with_ids().filter(|(_, client)| !client.is_cut_off());
@@ -63,13 +64,13 @@ fn filter<'a>(args: Args<'a>, name: &str) -> Option<&'a [u8]> {
 }
 
 /// Checks the filters of `CLIENT KILL` that its parser leaves to the node.
-pub fn check_filters(backend: &Backend, args: Args<'_>) -> Outcome<()> {
+pub fn check_filters(replica: &Replica, args: Args<'_>) -> Outcome<()> {
     if let Some(seconds) = filter(args, "maxage") {
         let seconds =
             parse_integer(seconds).ok_or("ERR maxage is not an integer or out of range")?;
         ensure(seconds > 0, "ERR maxage should be greater than 0")?;
     }
-    match filter(args, "user").filter(|user| backend.replica.store().users().get(user).is_none()) {
+    match filter(args, "user").filter(|user| replica.store().users().get(user).is_none()) {
         Some(user) => Err(CommandError::NoSuchUser(escape_echo(user, limits::ECHO_BYTES)).into()),
         None => Ok(()),
     }
@@ -99,7 +100,7 @@ pub fn kill(
             && user.is_none_or(|user| user == client.user().as_bytes())
             && name.is_none_or(|name| name == client.settings.name.as_bytes())
             && host.is_none_or(|host| host == client.info.address.ip().to_string().as_bytes())
-            && kill.kind.is_none_or(|kind| kind == kind_of(backend, *id))
+            && kill.kind.is_none_or(|kind| kind == kind_of(&backend.subscriptions, *id))
             && address.is_none_or(|text| is_shown_as(text, client.info.address))
             && local.is_none_or(|text| is_shown_as(text, client.info.local_address))
     };

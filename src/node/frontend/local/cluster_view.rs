@@ -21,7 +21,7 @@ use crate::types::{ClientId, Instant};
 pub const HANDLERS: Handlers = &[
     ("client|list", |call, args| ask_about_clients(call, args, Merge::Lines)),
     ("client|kill", |call, args| {
-        client::check_filters(call.backend, args)?;
+        client::check_filters(&call.backend.replica, args)?;
         let merge = if clients::kill(args)?.is_old_form { Merge::Found } else { Merge::Sum };
         ask_about_clients(call, args, merge)
     }),
@@ -42,7 +42,7 @@ pub fn answer_peer(
     effects: &mut Vec<Effect>,
 ) -> Option<Reply> {
     if args.get(0) == Some(locks::QUESTION) {
-        return Some(locks::own_waiters(waits, backend, args));
+        return Some(locks::own_waiters(waits, &backend.replica, args));
     }
     run_here(waits, backend, now, None, args, effects)
 }

@@ -48,9 +48,8 @@ fn set(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 /// Logs a new `notify-keyspace-events`, or applies it to this node alone if that is impossible.
 /// `can_move` means that a proxy would repeat the command on another node.
 fn store_events(call: &mut NodeCall<'_>, events: NotifyFlags, can_move: bool) -> Outcome {
-    let has_passed_barrier = call.client().barrier_index.take().is_some();
     let backend = &mut *call.backend;
-    let is_current = has_passed_barrier
+    let is_current = call.routing.barrier.is_some()
         && !backend.health.is_out_of_service()
         && backend.check_following().is_ok();
     let obstacle = match call.origin {

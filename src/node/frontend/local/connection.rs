@@ -17,7 +17,7 @@ pub const HANDLERS: Handlers =
     &[("ping", ping), ("auth", auth), ("hello", hello), ("reset", reset), ("quit", quit)];
 
 fn ping(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    Ok(match call.backend.subscriptions.listens_in_resp2(&mut call.backend.clients, call.id) {
+    Ok(match call.backend.subscriptions.listens_in_resp2(&call.backend.clients, call.id) {
         true => {
             Reply::Array(vec![Reply::Word("pong"), Reply::bulk(args.get(1).unwrap_or_default())])
         }

@@ -6,10 +6,10 @@
 use super::{Handlers, NodeCall, now_or_later};
 use crate::kv::commands::server::locks::{Finder, parse_list};
 use crate::kv::dispatch::Outcome;
-use crate::node::backend::Backend;
 use crate::node::frontend::waiting::Waits;
 use crate::node::frontend::waiting::census::{self, Merge, Tally};
 use crate::node::frontend::waiting::lock_report::LockReport;
+use crate::node::replica::Replica;
 use crate::proto::args::{Args, push_arg};
 use crate::proto::reply::Reply;
 
@@ -42,7 +42,7 @@ fn report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let count = head.into_iter().chain(report.keys()).map(|it| push_arg(&mut encoded, it)).count();
     let question = Args::new(count as u32, &encoded);
     let tally = Tally {
-        reply: own_waiters(call.waits, call.backend, question),
+        reply: own_waiters(call.waits, &call.backend.replica, question),
         awaited: if count > 2 { census::reachable_peers(call.backend) } else { Vec::new() },
         merge: Merge::Locks(Box::new(report)),
         if_silent: None,
@@ -59,12 +59,12 @@ fn report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 }
 
 /// This node's answer to the question.
-pub fn own_waiters(waits: &Waits, backend: &Backend, question: Args<'_>) -> Reply {
+pub fn own_waiters(waits: &Waits, replica: &Replica, question: Args<'_>) -> Reply {
     let database = question.get(1).and_then(<[u8]>::first).copied().unwrap_or_default();
     let mut rows = Vec::new();
     for (position, key) in question.iter().skip(2).enumerate() {
         let waiters = waits.blocking.lock_waiters(&(database, key.to_vec()));
-        rows.extend(waiters.map(|it| LockReport::row(position, backend.replica.id(), it)));
+        rows.extend(waiters.map(|it| LockReport::row(position, replica.id(), it)));
     }
     Reply::Array(rows)
 }

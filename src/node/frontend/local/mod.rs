@@ -32,7 +32,7 @@ use std::sync::LazyLock;
 
 pub(super) use cluster_view::answer_peer;
 
-use super::data::DataPath;
+use super::data::{DataPath, Routing};
 use super::waiting::Waits;
 use crate::kv::dispatch::{Handler, LocalCall, Outcome, Spec, Stop};
 use crate::kv::error::CommandError;
@@ -108,8 +108,7 @@ pub struct NodeCall<'a> {
     pub id: ClientId,
     /// The command's reply slot. It is `None` if the reply is needed at once, as in a transaction.
     pub origin: Option<Origin>,
-    /// Whether a read must follow the connection's writes in the open batch.
-    pub in_batch: bool,
+    pub routing: &'a Routing,
     pub effects: &'a mut Vec<Effect>,
 }
 

@@ -41,7 +41,10 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     backend.subscriptions.keep_history_for(call.id, is_set(args, 2));
     let verdict = match backend.readiness(call.now, call.data.gateway.id().is_some()) {
         Ok(()) | Err(NotReady::Full(_)) => backend.check_logins(
-            backend.clients.get(call.id).is_some_and(|it| access::needs_password(backend, it)),
+            backend
+                .clients
+                .get(call.id)
+                .is_some_and(|it| access::needs_password(&backend.config, it)),
         ),
         Err(_) if backend.replica.raft().is_contradicted() => Err(NotReady::Contradicted),
         Err(why) => Err(why),
@@ -145,7 +148,7 @@ fn resume(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let resumption = Resumption {
         cursors: [cursor(operands[0])?, cursor(operands[1])?],
         newer: newer.collect::<Result<_, CommandError>>()?,
-        is_current: call.client().is_covered,
+        is_current: call.routing.barrier.is_some(),
     };
     // After the barrier, this covers every write that the client has had acknowledged. `WAIT`
     // counts the replicas that have it. A stale reader skips the barrier during a long replay.

@@ -182,7 +182,7 @@ fn log_fence(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         );
     }
     let (backend, logged) = (&mut *call.backend, (&fence::STORE_FENCE, args));
-    call.data.route(backend, call.now, origin, logged, call.in_batch, call.effects);
+    call.data.route(backend, call.now, origin, logged, call.routing, call.effects);
     LATER
 }
 

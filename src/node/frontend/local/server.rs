@@ -126,7 +126,7 @@ fn debug(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
                 pause.cause = ("DEBUG SLEEP", call.backend.clients.sender(call.id));
             }
             let until = call.now.after(Duration::from_millis(ms));
-            progress.begin_sleep(timers, call.backend, origin, until);
+            progress.begin_sleep(timers, &mut call.backend.clients, origin, until);
             LATER
         }
         Debug::SetActiveExpire => Ok(Reply::OK),

@@ -45,7 +45,13 @@ fn change(call: &mut NodeCall<'_>, names: (Kind, bool), is_start: bool, args: Ar
     call.client().force_reply();
     let (origin, action) = (call.slot()?, Action { kind: names.0, is_sharded: names.1, is_start });
     let Backend { subscriptions, replica, clients, .. } = &mut *call.backend;
-    now_or_later(subscriptions.change_subscriptions(replica, clients, origin, action, args))
+    now_or_later(subscriptions.change_subscriptions(
+        replica,
+        clients,
+        origin,
+        (action, args),
+        call.routing.barrier,
+    ))
 }
 
 fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
@@ -53,7 +59,7 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         return Ok(why.reply());
     }
     let database = call.client().settings.database;
-    let client = (call.id, call.client().is_proxied, call.client().is_covered);
+    let client = (call.id, call.client().is_proxied, call.routing.barrier.is_some());
     let Backend { subscriptions, replica, .. } = &mut *call.backend;
     Ok(subscriptions.begin_watch(replica, call.now, client, database, args))
 }
@@ -61,7 +67,7 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 fn read_changes(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let waited_ms = std::mem::take(&mut call.client().waited_ms);
     let ChangeRead { prefix, after, count, block_ms } = parse_read(args)?;
-    let (origin, is_current) = (call.slot()?, call.client().is_covered);
+    let (origin, is_current) = (call.slot()?, call.routing.barrier.is_some());
     if let Err(why) = call.backend.check_following() {
         return Ok(why.reply());
     }

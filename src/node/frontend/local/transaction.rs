@@ -116,7 +116,9 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 fn exec(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     call.client().block.queued().ok_or(CommandError::ExecWithoutMulti)?;
     let (origin, backend) = (call.slot()?, &mut *call.backend);
-    let refused = backend.clients.get(call.id).and_then(|it| backend.growth_refusal_for(it));
+    let is_in_session = call.routing.mark.is_some();
+    let refused =
+        backend.clients.get(call.id).and_then(|it| backend.growth_refusal_for(it, is_in_session));
     if !backend.snapshots.is_loading() {
         backend.clients.check_absent_keys(backend.replica.store().history());
         call.client().block.checked = backend.replica.store().committed_revision();
@@ -145,16 +147,17 @@ fn exec(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     guard.into_iter().for_each(|guard| call.backend.clients.hold_guard(origin, guard));
     let sent = transaction.commands().map(|(_, args)| args);
     if whole.0.is_write()
+        && !is_in_session
         && call.backend.clients.refuses_resend(call.now, origin, sent, call.effects)
     {
         return LATER;
     }
-    if call.data.needs_upload(call.backend, origin, whole) {
+    if call.data.needs_upload(call.backend, whole, call.routing) {
         let command = composite.into_command(TABLE.exec(transaction.effect));
-        call.data.upload(call.backend, call.now, origin, command);
+        call.data.upload(call.backend, call.now, origin, command, call.routing);
         return LATER;
     }
-    call.data.route(call.backend, call.now, origin, whole, call.in_batch, call.effects);
+    call.data.route(call.backend, call.now, origin, whole, call.routing, call.effects);
     // Under WATCH the pushes may not run, and a waiter that was handed off would lose its turn.
     let Waits { blocking, timers, .. } = &mut *call.waits;
     if !blocking.is_empty() && !is_guarded {
@@ -190,11 +193,9 @@ fn find_refusal(
     {
         return Some(Reply::Error(mirror::REFUSAL.into()));
     }
-    if access::is_unchecked(backend, call.id) {
-        return None;
-    }
     // Permissions may have changed since the commands were queued.
-    let mut database = backend.clients.get(call.id)?.settings.database;
+    let client = backend.clients.get(call.id).filter(|it| !access::is_unchecked(backend, it))?;
+    let mut database = client.settings.database;
     transaction.valid_commands().find_map(|command| {
         database = selected_by(command).unwrap_or(database);
         access::authorize(backend, call.now, call.id, database, command).err()

@@ -7,7 +7,7 @@
 //! that. The barrier covers the commands that were parked with it, because they arrived before it
 //! began. The reads among them need no read index of their own.
 //!
-//! `frontend/gate.rs` lists the commands that wait. Each costs one round trip to the leader.
+//! `frontend/admission/barriers.rs` lists the commands that wait. Each costs one round trip to the leader.
 //! Nothing is logged, and no acknowledgement waits for a lagging node.
 
 use std::collections::VecDeque;
@@ -42,7 +42,7 @@ impl Reason {
     /// Whether a command that would wait for this reason is decided on the local state now.
     pub fn is_waived(self, data: &DataPath, backend: &Backend) -> bool {
         match self {
-            // The gate then refuses the command with `LOADING`.
+            // The command is then refused with `LOADING`.
             Reason::Safety => backend.replay.is_long(),
             Reason::Freshness | Reason::Watch => backend.health.is_out_of_service(),
             Reason::Delivery => refuses_at_once(data, backend),

@@ -104,13 +104,10 @@ impl Waits {
         self.progress.len() + self.blocking.blocked_count()
     }
 
-    /// When [`Waits::advance`] must run next, even if nothing else happens.
+    /// Whether [`Waits::advance`] has something to do, even if no timer expires.
     #[inline]
-    pub fn deadline(&self, is_stopping: bool) -> Instant {
-        match self.blocking.has_announcements() || is_stopping && !self.progress.is_empty() {
-            true => Instant::ZERO,
-            false => self.timers.next_deadline(),
-        }
+    pub fn has_work(&self, is_stopping: bool) -> bool {
+        self.blocking.has_announcements() || is_stopping && !self.progress.is_empty()
     }
 
     /// Ends the waits that are over. It runs once per turn, after committed entries were applied.
@@ -183,7 +180,9 @@ impl Waits {
             Timer::Places => self.blocking.places.age(timers, now),
             Timer::Pause => self.pause.end(timers, backend),
             Timer::LeaderBusy => data.busy.is_held_by_leader = false,
-            Timer::ScriptKill(number) => self.kills.time_out(timers, backend, number, effects),
+            Timer::ScriptKill(number) => {
+                self.kills.time_out(timers, &mut backend.clients, number, effects)
+            }
             Timer::Census(number) => self.census.answer(timers, backend, number, effects),
         }
     }

@@ -15,6 +15,7 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Clients, Event, Origin};
 use crate::node::effect::Effect;
+use crate::node::replica::Replica;
 use crate::node::subscriptions::Read;
 use crate::proto::reply::Reply;
 use crate::testing::recount;
@@ -73,7 +74,7 @@ impl ProgressWaits {
     ) -> Option<Reply> {
         let id = origin.client;
         let index = last_write_of(backend, id);
-        let count = replicas_with(backend, index);
+        let count = replicas_with(&backend.replica, index);
         let is_full = self.len() >= limits::WAITING_CLIENTS;
         let until = now.after(Duration::from_millis(timeout_ms));
         // A timeout beyond the range of the clock counts as none.
@@ -118,13 +119,13 @@ impl ProgressWaits {
     pub fn begin_sleep(
         &mut self,
         timers: &mut Timers,
-        backend: &mut Backend,
+        clients: &mut Clients,
         origin: Origin,
         until: Instant,
     ) {
         timers.set(Timer::Blocked(origin.client), until);
         self.goals.insert(origin.client, Goal::Time);
-        backend.clients.block(origin, Event::Time);
+        clients.block(origin, Event::Time);
     }
 
     /// Forgets a client without answering it.
@@ -156,7 +157,7 @@ impl ProgressWaits {
         let reached = backend.subscriptions.reads.end(id);
         let reply = reply.or(reached).unwrap_or_else(|| match goal {
             Goal::Changes => unreachable!("the client has a read"),
-            Goal::Replicas { index, reply, .. } => reply(replicas_with(backend, index)),
+            Goal::Replicas { index, reply, .. } => reply(replicas_with(&backend.replica, index)),
             Goal::Snapshot(through) => save_reply(backend, through),
             Goal::Time => Reply::OK,
         });
@@ -187,7 +188,7 @@ impl ProgressWaits {
             finished.extend(&self.saving);
         }
         // In descending order, the first N nodes all have the Nth index.
-        let mut replicated = replicated_indexes(backend);
+        let mut replicated = replicated_indexes(&backend.replica);
         replicated.sort_unstable();
         for (wanted, known) in (1..).zip(replicated.into_iter().rev()) {
             let waiting = self.replicas.get(&wanted).into_iter().flatten();
@@ -211,7 +212,7 @@ impl ProgressWaits {
 /// How many other nodes are known to have the client's last write on disk.
 pub fn replicas_now(backend: &mut Backend, client: ClientId) -> usize {
     let index = last_write_of(backend, client);
-    replicas_with(backend, index)
+    replicas_with(&backend.replica, index)
 }
 
 fn save_reply(backend: &Backend, through: LogIndex) -> Reply {
@@ -243,19 +244,19 @@ fn last_write_of(backend: &mut Backend, id: ClientId) -> LogIndex {
 }
 
 /// How many nodes besides the leader are known to have the log up to `index` on disk.
-fn replicas_with(backend: &Backend, index: LogIndex) -> usize {
-    replicated_indexes(backend).into_iter().filter(|known| *known >= index).count()
+fn replicas_with(replica: &Replica, index: LogIndex) -> usize {
+    replicated_indexes(replica).into_iter().filter(|known| *known >= index).count()
 }
 
 /// The known durable log index of each node besides the leader.
-fn replicated_indexes(backend: &Backend) -> Vec<LogIndex> {
-    if backend.replica.raft().is_leader() {
-        return backend.replica.raft().match_indexes().into_values().collect();
+fn replicated_indexes(replica: &Replica) -> Vec<LogIndex> {
+    if replica.raft().is_leader() {
+        return replica.raft().match_indexes().into_values().collect();
     }
     // The entry is applied here, so it is committed and on a majority, whether or not this node
     // votes. During a membership change only the leader knows of which voters.
-    let newest = backend.replica.raft().membership().voters().count();
-    let committed = backend.replica.raft().membership_at(backend.replica.last_applied());
+    let newest = replica.raft().membership().voters().count();
+    let committed = replica.raft().membership_at(replica.last_applied());
     let voters = committed.map_or(newest, |(_, known)| known.voters().count().min(newest));
     vec![LogIndex(u64::MAX); voters / 2]
 }

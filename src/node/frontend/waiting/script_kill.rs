@@ -9,9 +9,11 @@ use super::{Timer, Timers};
 use crate::kv::error::CommandError;
 use crate::kv::script::Halt;
 use crate::node::backend::{Backend, notes};
+use crate::node::clients::Clients;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::frontend::data::DataPath;
+use crate::node::replica::Replica;
 use crate::proto::peer_note::PeerNote;
 use crate::proto::reply::Reply;
 use crate::types::{Instant, ServerId};
@@ -26,10 +28,10 @@ fn reply(has_killed: bool) -> Reply {
     if has_killed { Reply::OK } else { CommandError::NotBusy.reply() }
 }
 
-fn kill_own_script(data: &DataPath, backend: &Backend) -> bool {
-    let runs_script = data.runs_script(backend);
+fn kill_own_script(data: &DataPath, replica: &Replica) -> bool {
+    let runs_script = data.runs_script(replica);
     if runs_script {
-        backend.replica.store().scripts.stop(Halt::Killed);
+        replica.store().scripts.stop(Halt::Killed);
     }
     runs_script
 }
@@ -50,7 +52,7 @@ impl ScriptKills {
         origin: Origin,
         effects: &mut Vec<Effect>,
     ) -> Option<Reply> {
-        let has_killed = kill_own_script(data, backend);
+        let has_killed = kill_own_script(data, &backend.replica);
         let leader = backend.replica.raft().leader().filter(|id| *id != backend.replica.id());
         let Some(leader) = leader.filter(|_| !has_killed) else {
             return Some(reply(has_killed));
@@ -73,7 +75,7 @@ impl ScriptKills {
         number: u64,
         effects: &mut Vec<Effect>,
     ) {
-        let has_killed = kill_own_script(data, backend);
+        let has_killed = kill_own_script(data, &backend.replica);
         notes::send(backend, from, &PeerNote::Killed { number, has_killed }, effects);
     }
 
@@ -81,26 +83,26 @@ impl ScriptKills {
     pub fn answered(
         &mut self,
         timers: &mut Timers,
-        backend: &mut Backend,
+        clients: &mut Clients,
         number: u64,
         has_killed: bool,
         effects: &mut Vec<Effect>,
     ) {
         if let Some(origin) = self.remove(timers, number) {
-            backend.clients.answer(origin, reply(has_killed), effects);
+            clients.answer(origin, reply(has_killed), effects);
         }
     }
 
     pub(super) fn time_out(
         &mut self,
         timers: &mut Timers,
-        backend: &mut Backend,
+        clients: &mut Clients,
         number: u64,
         effects: &mut Vec<Effect>,
     ) {
         let text = "INDOUBT the leader did not answer; its script may or may not have been killed";
         if let Some(origin) = self.remove(timers, number) {
-            backend.clients.answer(origin, Reply::Error(text.into()), effects);
+            clients.answer(origin, Reply::Error(text.into()), effects);
         }
     }
 
@@ -108,11 +110,11 @@ impl ScriptKills {
     pub fn time_out_all(
         &mut self,
         timers: &mut Timers,
-        backend: &mut Backend,
+        clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
         while let Some(&number) = self.asked.keys().next() {
-            self.time_out(timers, backend, number, effects);
+            self.time_out(timers, clients, number, effects);
         }
     }
 

@@ -23,6 +23,7 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::Clients;
 use crate::node::frontend::waiting::{Timer, Timers};
+use crate::node::replica::Replica;
 use crate::proto::peer_note::Arrival;
 use crate::testing::recount;
 use crate::types::{ClientId, Instant, LogIndex, ServerId};
@@ -282,11 +283,10 @@ impl Waiters {
     }
 
     /// Whether an attempt of this waiter could take a lock from one that has come before it.
-    pub(super) fn could_overtake(&self, backend: &Backend, id: ClientId) -> bool {
+    pub(super) fn could_overtake(&self, replica: &Replica, id: ClientId) -> bool {
         let waiter = &self.by_client[&id];
         let Some((key, holder)) = waiter.lock() else { return false };
-        let (store, class, own) =
-            (backend.replica.store(), waiter.class(key), backend.replica.id());
+        let (store, class, own) = (replica.store(), waiter.class(key), replica.id());
         let is_after = |queue| self.order.ahead_of(queue, waiter.arrival, own).next().is_some();
         (self.queues[key].waiters(class).next() != Some(id) || class.1.is_some_and(is_after))
             && store.within(waiter.origin.scope, || Holder::of(store, &key.1)) != Some(holder)

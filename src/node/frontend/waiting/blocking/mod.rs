@@ -41,9 +41,10 @@ use crate::kv::dispatch::logged::Owned;
 use crate::kv::dispatch::{CommandArgs, Wait};
 use crate::limits::scaled;
 use crate::node::backend::{Backend, notes};
-use crate::node::clients::{Client, Clients, Event, Origin, large_pop_bytes};
+use crate::node::clients::{Clients, Event, Origin, large_pop_bytes};
 use crate::node::effect::Effect;
-use crate::node::frontend::data::{DataPath, MAY_SUCCEED, probe};
+use crate::node::frontend::data::{DataPath, MAY_SUCCEED, Routing, probe};
+use crate::node::replica::Replica;
 use crate::node::replies::SILENCE;
 use crate::proto::peer_note::{OldestWaiter, PeerNote};
 use crate::proto::proxy::Note;
@@ -72,12 +73,12 @@ impl Waiters {
         data: &mut DataPath,
         backend: &mut Backend,
         now: Instant,
-        (mut origin, sent @ (command, args), in_batch): (Origin, CommandArgs<'_>, bool),
+        (mut origin, sent @ (command, args), routing): (Origin, CommandArgs<'_>, &Routing),
         effects: &mut Vec<Effect>,
     ) -> bool {
         let id = origin.client;
-        let may_wait = |client: &&mut Client| client.mark.is_none_or(|it| it.session.is_pooled());
-        let client = backend.clients.find(id).filter(may_wait);
+        let may_wait = routing.mark.is_none_or(|mark| mark.session.is_pooled());
+        let client = backend.clients.find(id).filter(|_| may_wait);
         let wait = with_wait(command, args, |wait| {
             // A repeated key would only repeat work, such as hashing the name of a group.
             let mut seen = BTreeSet::new();
@@ -88,7 +89,7 @@ impl Waiters {
         let Some((client, (keys, timeout_ms, only_misses))) = client.zip(wait) else {
             return false;
         };
-        let (is_half_closed, mark) = (client.is_half_closed, client.mark);
+        let is_half_closed = client.is_half_closed;
         let waited = Duration::from_millis(std::mem::take(&mut client.waited_ms));
         origin.scope.may_block = true;
         backend.clients.block(origin, Event::Data);
@@ -109,7 +110,7 @@ impl Waiters {
         let arrival = self.order.arrive(backend.replica.raft().guess_cluster_time(now), waited);
         let waiter = Waiter {
             origin,
-            mark,
+            mark: routing.mark,
             command: Owned::new(command, args.iter()),
             poll_at: next_poll(&wanted, now),
             wanted,
@@ -129,7 +130,7 @@ impl Waiters {
         } else if (is_half_closed || !begin_probe(data, backend, now, origin, sent))
             && self.reserve_reply(timers, backend, now, id)
         {
-            data.route(backend, now, origin, sent, in_batch, effects);
+            data.route(backend, now, origin, sent, routing, effects);
         }
         true
     }
@@ -346,7 +347,7 @@ impl Waiters {
         if !backend.clients.awaits(origin) {
             self.remove(timers, id);
         } else if !(may_probe && begin_probe(data, backend, now, origin, sent))
-            && self.is_its_turn(timers, backend, now, id)
+            && self.is_its_turn(timers, &backend.replica, now, id)
             && self.reserve_reply(timers, backend, now, id)
         {
             self.by_client[&id].route(data, backend, now, false, effects);
@@ -358,11 +359,11 @@ impl Waiters {
     fn is_its_turn(
         &mut self,
         timers: &mut Timers,
-        backend: &Backend,
+        replica: &Replica,
         now: Instant,
         id: ClientId,
     ) -> bool {
-        if !self.could_overtake(backend, id) {
+        if !self.could_overtake(replica, id) {
             return true;
         }
         self.update(timers, id, |waiter| {

@@ -9,7 +9,7 @@ use crate::kv::state::store::Store;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
-use crate::node::frontend::data::DataPath;
+use crate::node::frontend::data::{DataPath, Routing};
 use crate::proto::frame::SessionMark;
 use crate::proto::peer_note::Arrival;
 use crate::proto::reply::Reply;
@@ -61,11 +61,16 @@ impl Waiter {
         in_batch: bool,
         effects: &mut Vec<Effect>,
     ) {
-        if let Some(client) = backend.clients.find(self.origin.client) {
-            client.mark = self.mark.filter(|_| !is_on(Mutation::AttemptLosesNumber));
-        }
+        let mark = self.mark.filter(|_| !is_on(Mutation::AttemptLosesNumber));
         let command = (self.command.spec, self.command.args());
-        data.route(backend, now, self.origin, command, in_batch, effects);
+        data.route(
+            backend,
+            now,
+            self.origin,
+            command,
+            &Routing { mark, in_batch, barrier: None },
+            effects,
+        );
     }
 
     /// The queue whose elements it takes, or `None` if it only reads, as `XREAD` does.

@@ -13,14 +13,14 @@ use crate::types::Instant;
 
 /// The limit on uncommitted parts. It lets the leader notice that a disk is filling up while that
 /// disk still has space.
-pub(super) const PARTS_IN_FLIGHT: u64 = 8;
+pub const PARTS_IN_FLIGHT: u64 = 8;
 const SMALLEST_BYTES: usize = limits::WRITE_WINDOW_BYTES_MIN / PARTS_IN_FLIGHT as usize;
 /// How long the parts in flight should delay other messages.
 const QUEUEING: Duration = Duration::from_millis(150);
 const MOST_GROWTH: f64 = 4.0;
 
 #[derive(Debug, Default)]
-pub(super) struct PartSizes {
+pub struct PartSizes {
     /// When the latest parts were appended, and their sizes.
     latest: VecDeque<(Instant, usize)>,
     fastest: Option<Duration>,

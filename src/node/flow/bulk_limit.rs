@@ -1,6 +1,6 @@
 //! Keeps bulk loads from queueing in front of light clients.
 //!
-//! The [write window](super::write_window) allows about 200 ms of writes in flight, and a lock's
+//! The [write window](super::WriteWindow) allows about 200 ms of writes in flight, and a lock's
 //! renewal waits behind all of them. Most of that is a queue: the cluster is just as busy with the
 //! few writes that it can commit in the time that one small batch takes. So while light clients are
 //! active, heavy writers may have only that much in flight, and the rest stays in their sockets.

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::node::write_window::WriteWindow;
+use super::WriteWindow;
 use crate::testing::recount;
 use crate::types::{Instant, LogIndex};
 
@@ -24,7 +24,7 @@ struct Appended {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct OutcomeWindow {
+pub struct OutcomeWindow {
     window: WriteWindow,
     turns: VecDeque<Appended>,
     in_flight_bytes: usize,
