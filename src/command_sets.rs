@@ -170,6 +170,8 @@ since! {
     NINTH:
     /// A write that keeps a key's time to live keeps its lease too, and `CAS` accepts `KEEPTTL`.
     keeps_leases,
+    /// A blocking pop can be logged so that it runs only if the one before it has found an element.
+    chains_pops,
     /// The leader logs that the default user needs a password.
     records_required_password,
     /// Every member has protected mode, so no rollout is cutting off clients without a password.

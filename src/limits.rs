@@ -263,6 +263,11 @@ pub(crate) const WRITE_WINDOW_BYTES_MIN: usize = 256 * 1024;
 pub(crate) const WRITE_WINDOW_LIFETIME: Duration = Duration::from_secs(5);
 /// The bytes of writes that may be in flight even beside light clients.
 pub(crate) const BULK_LIMIT_BYTES_MIN: usize = 32 * 1024;
+/// The most blocking pops that are chained to one attempt. Later ones wait for the next commit.
+pub(crate) const CHAINED_POPS: usize = 1024;
+/// A longer reply ends a chain of pops, so that all its replies fit the client's output. Every node
+/// must apply the same limit.
+pub(crate) const CHAINED_REPLY_BYTES: usize = 16 * 1024;
 /// A light client sends at most this many bytes at a time.
 pub(crate) const LIGHT_REQUEST_BYTES: usize = 1024;
 /// For how long it then counts as active. A lock is renewed at least this often.

@@ -22,9 +22,11 @@ use super::state::staged::Staged;
 use super::state::store::{Need, Store};
 use super::state::uploads::{Uploaded, Uploads};
 use super::table::TABLE;
+use crate::limits::{self, scaled};
 use crate::proto::batch::BatchCommand;
 use crate::proto::empty_payload::Part;
 use crate::proto::entry::{Entry, EntryKind};
+use crate::proto::kept_reply::stable_size;
 use crate::proto::message::{BatchId, GatewayId};
 use crate::proto::reply::Reply;
 use crate::proto::snapshot::{
@@ -189,7 +191,7 @@ impl StateMachine {
         self.gateways.admit(id)
     }
 
-    /// Prefetches up to [`crate::limits::WARMED_KEYS`] keys that these commands will look up.
+    /// Prefetches up to [`limits::WARMED_KEYS`] keys that these commands will look up.
     /// Changes no state.
     pub fn warm(&self, commands: &[BatchCommand<'_>]) {
         let in_database_0 = commands.iter().filter(|command| logged::database(**command) == 0);
@@ -231,10 +233,16 @@ impl StateMachine {
         until: Until,
         audience: &dyn Audience,
     ) -> Option<Reply> {
-        match logged::upload_step(command).filter(|_| self.command_set().has_large_values()) {
-            Some(step) => self.upload_slice(step, command, until, audience),
-            None => self.command_slice(command, self.store.refuses_growth(), until, audience),
+        let reply =
+            match logged::upload_step(command).filter(|_| self.command_set().has_large_values()) {
+                Some(step) => self.upload_slice(step, command, until, audience),
+                None => self.command_slice(command, self.store.refuses_growth(), until, audience),
+            };
+        if let Some(reply) = &reply {
+            self.store.continues_chain =
+                reply.has_element() && stable_size(reply) <= scaled(limits::CHAINED_REPLY_BYTES);
         }
+        reply
     }
 
     /// The uploaded command that `command` runs, if it does. It must be the next to be executed.
@@ -381,7 +389,7 @@ impl StateMachine {
     }
 
     /// Appends the next slice of the snapshot file to `out`. A slice exceeds `max_bytes` by at most
-    /// one record. It may be shorter, even empty, if [`crate::limits::SNAPSHOT_SLICE_KEYS`] is
+    /// one record. It may be shorter, even empty, if [`limits::SNAPSHOT_SLICE_KEYS`] is
     /// reached first. Returns the file's totals once the snapshot is complete.
     ///
     /// # Panics

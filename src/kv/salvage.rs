@@ -193,6 +193,7 @@ impl<'a> Salvage<'a> {
         }
         let line = || format!("entry {}, command {}: {names}", place.0, position + 1);
         if is_dropped {
+            store.continues_chain = false;
             if let Some(mark) = mark
                 && store.sessions.admit(mark, store.clock()) == Verdict::Next
             {
@@ -204,6 +205,9 @@ impl<'a> Salvage<'a> {
         let is_copy = mark.is_some_and(|mark| {
             store.sessions.contains(mark.session) && !store.sessions.is_new(mark, store.clock())
         });
+        // It may have run in the original history, where the pop before it found an element.
+        let is_unchained = !store.continues_chain
+            && matches!(Logged::decode(whole), Logged::Scoped { scope, .. } if scope.is_chained);
         store.scripts.unchecked = Some(Unchecked::default());
         let mut reply = machine.execute(command);
         let Unchecked { scripts, writes } =
@@ -215,7 +219,8 @@ impl<'a> Salvage<'a> {
             })?;
             Some(format!("in its script, {cause}"))
         };
-        match failure(logged::sent(whole), &mut reply).or_else(in_script) {
+        let unchained = || is_unchained.then(|| "the pop before it found no element".to_owned());
+        match failure(logged::sent(whole), &mut reply).or_else(in_script).or_else(unchained) {
             _ if is_copy => {}
             Some(cause) => {
                 self.losses.failed.push(format!("{}: {cause}", line()));

@@ -2,7 +2,8 @@
 //!
 //! A panic ends the process, because the state may be half changed. The driver first adds the
 //! panic's [`Site`] to these records, and passes them to the next process of the same binary. A
-//! kill or a power loss adds nothing, so ordinary failovers are unaffected.
+//! kill or a power loss adds nothing, so ordinary failovers are unaffected. Nor does a panic on a full
+//! disk, where the record cannot be written.
 //!
 //! | The node panicked while | The next process |
 //! |---|---|

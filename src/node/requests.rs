@@ -172,6 +172,11 @@ impl Requests {
         self.arena.truncate(self.end());
     }
 
+    /// Drops the first `count` requests. Their bytes stay in the arena.
+    pub(crate) fn skip(&mut self, count: usize) {
+        self.args -= self.heads.drain(..count).map(|head| head.kind.args()).sum::<usize>();
+    }
+
     /// Whether there are no requests.
     pub fn is_empty(&self) -> bool {
         self.heads.is_empty()

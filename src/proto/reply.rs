@@ -85,6 +85,12 @@ impl Reply {
         Reply::Integer(i64::try_from(count).expect("memory holds fewer than 2^63 things"))
     }
 
+    /// For the reply to a blocking pop or to `ACQUIRE`: whether it has found an element or got its lock.
+    #[inline]
+    pub(crate) fn has_element(&self) -> bool {
+        !matches!(self, Reply::Nil | Reply::NilArray | Reply::Error(_) | Reply::Simple(_))
+    }
+
     /// The memory that the reply uses, in bytes, including the overhead of each element. Many short
     /// elements take more here than when encoded.
     #[inline]

@@ -241,6 +241,8 @@ mutations! {
         "A lease counts down during an outage.",
     RaisesBeforeHoldIsKnown = "raises-before-hold-is-known":
         "A leader activates a command set before a member has reported whether it holds the upgrade.",
+    ChainedPopAlwaysRuns = "chained-pop-always-runs":
+        "A pipelined blocking pop runs although the one before it has to wait.",
     AttemptLosesNumber = "attempt-loses-number":
         "A woken pop from a proxy runs outside its session.",
     ProxiedMultiMayFail = "proxied-multi-may-fail":

@@ -47,6 +47,9 @@ pub struct Scope {
     /// The client must be told when a key that its scripts read changes. Releases before command
     /// set 6 ignore this.
     pub tracks_reads: bool,
+    /// The command is a pop that runs only if the one before it in its batch has found a short
+    /// element. From command set 9.
+    pub is_chained: bool,
     /// The client will wait if a read finds nothing. Never logged.
     pub may_block: bool,
     /// The client accepts this node's state, however old it is. Never logged.
@@ -59,6 +62,7 @@ impl Scope {
             | u8::from(self.is_resp3) << 4
             | u8::from(self.is_http) << 5
             | u8::from(self.tracks_reads) << 6
+            | u8::from(self.is_chained) << 7
     }
 
     pub fn from_byte(byte: u8) -> Scope {
@@ -67,6 +71,7 @@ impl Scope {
             is_resp3: byte & 16 != 0,
             is_http: byte & 32 != 0,
             tracks_reads: byte & 64 != 0,
+            is_chained: byte & 128 != 0,
             ..Scope::default()
         }
     }

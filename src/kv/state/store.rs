@@ -114,6 +114,8 @@ pub struct Store {
     pub(crate) memory_limit: u64,
     /// The lowest default memory limit of any voter that was logged last; 0 means none.
     pub(crate) default_limit: u64,
+    /// Whether a chained pop would run now; see `Scope::is_chained`.
+    pub(in crate::kv) continues_chain: bool,
     /// The cluster in whose favour this one is fenced.
     pub(crate) fenced_for: Option<Lineage>,
     /// The same for the last fence that was lifted. This cluster no longer yields to that one.
@@ -169,6 +171,7 @@ impl Store {
         if self.undo.is_none() {
             self.history.begin_entry(entry.index);
         }
+        self.continues_chain = false;
         self.credit_leases(entry, is_new_term);
         let before = self.clock;
         self.advance_clock(entry.time);

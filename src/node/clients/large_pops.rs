@@ -7,7 +7,8 @@
 //!
 //! A client has one reservation at a time. Pops that do not fit [`Clients::large_budget`] wait in
 //! the order of their arrival. The size is that of this node's current state, so an element that is
-//! pushed while a pop is in flight has only the ordinary budgets.
+//! pushed while a pop is in flight has only the ordinary budgets. A client that closes its sending
+//! side while its pop waits is disconnected, and pops nothing.
 
 use super::{Clients, State};
 use crate::kv::commands::data::session::may_pop;
@@ -169,7 +170,6 @@ impl Clients {
 mod tests {
     use super::*;
     use crate::node::clients::{Event, Obstacle};
-    use crate::node::notices::Notices;
     use crate::node::requests::Requests;
     use crate::proto::reply::Reply;
 
@@ -198,10 +198,10 @@ mod tests {
         let [reader, first, second] = [0, 1, 2].map(|slot| clients.arrive_at(slot));
         clients.note_behind(reader, true);
         assert!(clients.reserve_pop(reader, bytes));
-        let (batch, notices) = (Requests::default(), &mut Notices::default());
+        let batch = Requests::default();
         for id in [first, second] {
             assert!(!clients.reserve_pop(id, bytes));
-            clients.park(id, (&batch, 0..0), Obstacle::LargePop, notices, effects);
+            clients.park(id, (&batch, 0..0), Obstacle::LargePop, effects);
         }
         clients.note_behind(reader, false);
         assert_eq!(clients.grant_pops(effects), [first]);

@@ -5,6 +5,7 @@
 
 mod absent_keys;
 mod audit;
+mod chain;
 pub mod guard;
 mod keyspace_events;
 mod large_output;
@@ -130,6 +131,7 @@ pub struct Client {
     pub scripts: ScriptWindow,
     pub profile: Profile,
     parked: Parked,
+    chain: chain::Chain,
     pub burst: Burst,
     outbox: Outbox,
 }
@@ -222,6 +224,8 @@ enum Slot {
     /// A push. It follows the replies to all earlier commands, so that an invalidation never
     /// precedes the reply that it invalidates.
     Push(Bytes),
+    /// A chained pop that has not run. It gets another slot when it is routed.
+    Void,
 }
 
 impl Outbox {
@@ -251,6 +255,10 @@ impl Outbox {
                     (held_bytes, Effect::Reply { client, protocol, reply })
                 }
                 Slot::Push(bytes) => (held_by_push(&bytes), Effect::Push { client, bytes }),
+                Slot::Void => {
+                    self.first_slot += 1;
+                    continue;
+                }
             };
             effects.push(effect);
             self.held_bytes -= bytes;
@@ -391,6 +399,7 @@ impl Clients {
                 allocations: BTreeMap::new(),
             },
             parked: Parked::default(),
+            chain: chain::Chain::default(),
             burst: Burst::default(),
             outbox: Outbox::default(),
         };
@@ -554,6 +563,9 @@ impl Clients {
     /// A client that exceeds its output limit is closed here: one packet of short reads can ask for
     /// more memory than exists, and the driver only sees replies after all have been built.
     pub fn answer(&mut self, origin: Origin, mut reply: Reply, effects: &mut Vec<Effect>) {
+        if origin.scope.is_chained && self.takes_back(origin, &reply, effects) {
+            return;
+        }
         let turn = self.turn;
         if let Reply::Error(error) = &mut reply {
             match self.settles_locally(origin, error) {
@@ -614,9 +626,7 @@ impl Clients {
             client.outbox.held_bytes += bytes;
         }
         client.profile.commands += 1;
-        if client.closing && client.outbox.slots.is_empty() {
-            effects.push(Effect::Close { client: origin.client });
-        }
+        client.close_if_done(origin.client, effects);
         if has_listed {
             self.read_done(origin.client);
         }
@@ -777,7 +787,7 @@ impl Clients {
         let Some(client) = self.find(id) else { return };
         let held = client.outbox.slots.iter().map(|slot| match slot {
             Slot::Push(bytes) => bytes.len(),
-            Slot::Command { .. } => 0,
+            Slot::Command { .. } | Slot::Void => 0,
         });
         let taken = bytes.min(client.outbox.pushed_bytes - held.sum::<usize>());
         client.outbox.pushed_bytes -= taken;
@@ -809,9 +819,7 @@ impl Clients {
             return;
         }
         client.closing = true;
-        if client.outbox.slots.is_empty() {
-            effects.push(Effect::Close { client: id });
-        }
+        client.close_if_done(id, effects);
     }
 
     /// One of the client's held reads was answered.
@@ -999,6 +1007,13 @@ impl Client {
     pub fn retag_last_slot(&mut self) {
         if let Some(Slot::Command { protocol, .. }) = self.outbox.slots.back_mut() {
             *protocol = self.protocol;
+        }
+    }
+
+    #[inline]
+    fn close_if_done(&self, id: ClientId, effects: &mut Vec<Effect>) {
+        if self.closing && self.outbox.slots.is_empty() {
+            effects.push(Effect::Close { client: id });
         }
     }
 

@@ -65,6 +65,7 @@ impl Outbox {
         recount::same("the size of a client's large pushes", self.large_bytes, large_bytes);
         let held = self.slots.iter().map(|slot| match slot {
             Slot::Command { held_bytes, .. } => *held_bytes,
+            Slot::Void => 0,
             Slot::Push(bytes) => held_by_push(bytes),
         });
         // A client that is cut off has lost its slots, and is about to leave.

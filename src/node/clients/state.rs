@@ -263,12 +263,15 @@ impl Clients {
     /// Answers the command that blocks a connection.
     pub fn unblock(&mut self, id: ClientId, reply: Reply, effects: &mut Vec<Effect>) {
         let Some(client) = self.find(id) else { return };
-        let State::Blocked { command, .. } = client.state else {
+        let State::Blocked { command, event } = client.state else {
             unreachable!("a wait ends only once");
         };
-        // Only earlier reads can still be in the way.
+        // Only earlier reads can still be in the way, and the pops that were chained to this one.
         client.state = match client.parked.requests.is_empty() {
             true => State::Ready,
+            false if event == Event::Data && client.writing > 0 => {
+                State::Parked(Obstacle::EarlierCommands)
+            }
             false => State::Parked(Obstacle::EarlierReads),
         };
         self.answer(command, reply, effects);
@@ -319,7 +322,9 @@ impl Clients {
         }
         *totals.of(&client.parked) -= client.parked.ordinary_bytes();
         totals.large -= std::mem::take(&mut client.parked.large_bytes);
-        std::mem::take(&mut client.parked.requests)
+        let mut requests = std::mem::take(&mut client.parked.requests);
+        requests.skip(client.chain.end());
+        requests
     }
 
     /// Decides again who causes a connection's wait, after its unread output has crossed the

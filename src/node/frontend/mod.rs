@@ -3,6 +3,7 @@
 //! A command passes through these parts, each of which imports only from those after it:
 //!
 //! 1. [`pipeline`] keeps each connection's commands in order, and parks those that must wait.
+//!    [`chain`] sends some parked pops ahead.
 //! 2. [`dispatch`] opens a command's reply slot, and passes it to its handler.
 //! 3. [`local`] runs the commands that are not data commands, such as `PING`, `INFO` and `MULTI`.
 //! 4. [`admission`] gives `pipeline` the verdict on each command, which `dispatch` acts on.
@@ -18,6 +19,7 @@
 pub(super) mod access;
 mod admission;
 pub mod blockers;
+mod chain;
 mod client_list;
 mod data;
 mod dispatch;

@@ -69,6 +69,8 @@ impl Frontend {
             && !self.data.is_budget_spent(&backend.replica)
             && let Some(id) = scheduled.next()
         {
+            let answered = backend.clients.get(id).map_or(0, Client::answered_in_chain);
+            (0..answered).for_each(|_| backend.telemetry.count_command());
             let mut parked = backend.clients.take_parked(id);
             let rest = parked.split_off_excess(scaled(limits::TURN_BYTES) - cost);
             cost += parked.cost();
@@ -113,7 +115,10 @@ impl Frontend {
                 start += segment.len();
                 let obstacle = match wait {
                     None => continue,
-                    Some(Wait::For(obstacle)) => obstacle,
+                    Some(Wait::For(obstacle)) => {
+                        self.chain_pop(backend, now, id, &rest[0], &condition, effects);
+                        obstacle
+                    }
                     Some(Wait::Barrier(reason)) => {
                         self.waits.barriers.begin(&mut self.data, backend, now, id, Some(reason));
                         Obstacle::Barrier { commands: rest.len() }

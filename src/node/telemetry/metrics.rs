@@ -102,6 +102,7 @@ pub struct StoreMetrics {
     pub limit_bytes: u64,
     pub sessions: usize,
     pub session_bytes: usize,
+    /// The logged parts of the large writes, from all nodes, that have not run yet.
     pub upload_bytes: usize,
     pub sizes: crate::limits::Sizes,
     pub revision: Revision,

@@ -158,6 +158,7 @@ pub(crate) struct Visitor {
     coordinator: Option<Coordinator>,
     is_for_large: bool,
     uses_streams: bool,
+    chains_pops: bool,
     random: Xoshiro256PlusPlus,
 }
 
@@ -177,6 +178,7 @@ impl Visitor {
             coordinator: (number >= coordinators::FIRST)
                 .then(|| Coordinator::new(number, seed, settings)),
             uses_streams: streams::are_used(seed),
+            chains_pops: queues::are_chained(seed),
             is_for_large: random.random_range(0..LARGE_IN) == 0
                 || settings.has_small_sizes() && number == 0,
             random: Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX)),
@@ -223,6 +225,10 @@ impl Visitor {
         for _ in 0..self.random.random_range(1..=PIPELINE) {
             let is_for_stream = self.uses_streams && self.random.random_bool(0.5);
             self.push_one_of(if is_for_stream { streams::COMMANDS } else { commands });
+        }
+        if self.chains_pops {
+            self.lines.push("DISCARD".to_owned());
+            queues::CHAIN.into_iter().for_each(|command| self.push_one_of(&[command]));
         }
         let too_long_in = if limits::is_scaled() { TOO_LONG_IN / 10 } else { TOO_LONG_IN };
         if self.is_for_large && self.random.random_range(0..too_long_in) == 0 {

@@ -89,6 +89,20 @@ pub const COMMANDS: &[&str] = &[
     "PFADD visitors V",
 ];
 
+/// Blocking pops that are sent together, so that their node chains them.
+pub const CHAIN: [&str; 5] = [
+    "RPUSH jobs J",
+    "RPUSH jobs J",
+    "BRPOP jobs 0.02",
+    "BZPOPMIN job-ranks 0.02",
+    "BRPOP jobs 0.02",
+];
+
+/// Whether the visitors of a run end their pipelines with [`CHAIN`].
+pub fn are_chained(seed: u64) -> bool {
+    seed % 19 == 16
+}
+
 /// Whether the line and its reply identify the time of its log entry.
 pub fn identifies_time(line: &str) -> bool {
     matches!(line, PLAIN_STAMP | SCRIPT_STAMP) || line.contains(" job:")

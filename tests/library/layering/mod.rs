@@ -41,7 +41,7 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "node::frontend",
         "client_list transaction access monitor resolved data waiting blockers admission local \
-         Frontend dispatch pipeline",
+         Frontend dispatch chain pipeline",
     ),
 ];
 

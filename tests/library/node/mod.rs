@@ -3,6 +3,7 @@
 //! The tests play its peers, disk, clock and clients, so there are no sockets or sleeps.
 
 mod allocations;
+mod chained_pops;
 mod cluster_clock;
 mod compaction;
 mod default_memory_limit;

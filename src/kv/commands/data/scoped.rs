@@ -7,6 +7,7 @@ use crate::kv::acl;
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::scope::Scope;
+use crate::testing::bugs::{Mutation, is_on};
 
 pub(in crate::kv) const INTERNAL: &[Spec] = &[
     Spec::new("scoped|writes", -1, Write(logged::SCOPED, SET_3, run)),
@@ -19,6 +20,9 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     };
     ensure(!matches!(inner.code, logged::SCOPED | logged::SCOPED_GROWS), SYNTAX)?;
     let spec = call.table.by_code(inner.code).ok_or(SYNTAX)?;
+    if scope.is_chained && !call.store().continues_chain && !is_on(Mutation::ChainedPopAlwaysRuns) {
+        return Ok(Reply::Nil);
+    }
     if !user.is_empty() {
         let context = acl::Context { table: call.table, store: call.store(), scope };
         let user = match acl::logged_user(context.store, user) {

@@ -264,6 +264,13 @@ impl Gateway {
         is_script
     }
 
+    /// Whether the next write would directly follow this command of a client, in the same batch.
+    pub fn can_follow(&self, client: ClientId, number: Option<u64>) -> bool {
+        let open = self.open.as_ref().filter(|it| it.bytes() < self.window.chunk_bytes());
+        let last = open.and_then(|unsent| unsent.origins.last());
+        last.is_some_and(|last| last.client == client && Some(last.number()) == number)
+    }
+
     /// Adds a step of upload `number` in a batch of its own. Only the step that runs it has an origin.
     pub fn push_step(
         &mut self,

@@ -393,7 +393,11 @@ pub(super) fn needed_scope<'a>(
     let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
     let needs_user = has_users || !is_anonymous;
     let tracks_reads = backend.subscriptions.trackers().tracks(origin) && has_script(command);
-    let is_plain = origin.scope.database == 0 && !needs_user && !needs_protocol && !tracks_reads;
+    let is_plain = origin.scope.database == 0
+        && !origin.scope.is_chained
+        && !needs_user
+        && !needs_protocol
+        && !tracks_reads;
     if is_plain {
         return None;
     }

@@ -39,6 +39,7 @@ use super::Timers;
 use crate::kv::commands::collections::blocking::{Retry, Wanted, with_wait};
 use crate::kv::dispatch::logged::Owned;
 use crate::kv::dispatch::{CommandArgs, Wait};
+use crate::kv::state::collection::Kind;
 use crate::limits::scaled;
 use crate::node::backend::{Backend, notes};
 use crate::node::clients::{Clients, Event, Origin, large_pop_bytes};
@@ -133,6 +134,22 @@ impl Waiters {
             data.route(backend, now, origin, sent, routing, effects);
         }
         true
+    }
+
+    /// Whether a command may be chained to this client's waiter. It must not overtake other waiters.
+    /// A read of a stream never is, because its reply does not show whether it has to wait.
+    pub fn may_chain(&self, id: ClientId, (command, args): CommandArgs<'_>, own: ServerId) -> bool {
+        let pops = |kind| kind != Some(Kind::Stream);
+        let Some(waiter) = self.by_client.get(&id) else { return false };
+        let is_free = |key: &&[u8]| {
+            !self.is_contended(&(waiter.origin.scope.database, key.to_vec()), command.kind, own)
+        };
+        pops(waiter.wanted.kind)
+            && waiter.mark.is_none()
+            && !waiter.is_cancelled()
+            && pops(command.kind)
+            && with_wait(command, args, |wait| wait.only_misses && wait.keys.iter().all(is_free))
+                == Some(true)
     }
 
     /// Makes a waiter time out now with `reply`, unless an attempt that is in flight succeeds. The

@@ -1,0 +1,55 @@
+//! Lets the blocking pops of a pipeline share one log entry.
+//!
+//! In `BLPOP a 0`, `BLPOP b 0`, the second command must not run before the first has ended, so it is
+//! parked. It is also sent ahead, directly after the first one's attempt and in the same batch. The
+//! state machine runs such a *chained* pop only if the command before it has found a short element.
+//! If it then finds one too, it is answered and leaves the parked commands. Otherwise it has had no
+//! effect, and is routed as usual when its turn comes; see `clients/chain.rs`. `ACQUIRE` counts as a
+//! pop here, and a free lock as its element.
+
+use super::Frontend;
+use super::admission::{Admission, Condition, Modes, Verdict};
+use super::data::Routing;
+use super::resolved::Resolved;
+use crate::kv::dispatch::{Task, during};
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::large_pop_bytes;
+use crate::node::effect::Effect;
+use crate::types::{ClientId, Instant};
+
+impl Frontend {
+    /// Sends the first of some commands ahead, if it can be chained. The caller must then park them.
+    pub(super) fn chain_pop(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        request: &Resolved<'_>,
+        condition: &Condition,
+        effects: &mut Vec<Effect>,
+    ) {
+        // A session's numbers must have no gaps, and a monitor must not see a command twice.
+        let Resolved::Command(call @ (_, args), None) = *request else { return };
+        let Some(client) = backend.clients.get(id).filter(|it| it.may_chain()) else { return };
+        let (replica, data) = (&backend.replica, &self.data);
+        let is_chained = during(Task::Serve(args), || {
+            let modes = Modes::of(backend, id, client);
+            args.encoded().len() <= limits::LIGHT_REQUEST_BYTES
+                && replica.machine().command_set().chains_pops()
+                && !backend.subscriptions.has_monitors()
+                && !self.waits.pause.holds(now, true)
+                && data.gateway.can_follow(id, client.newest_slot())
+                && self.waits.blocking.may_chain(id, call, replica.id())
+                && large_pop_bytes(replica.store(), client.scope(), call) == 0
+                && matches!(
+                    Admission { backend, data, condition, id, client, modes }.admit(request),
+                    Verdict::Data
+                )
+        });
+        if is_chained {
+            let origin = backend.clients.open_chained(id, call);
+            self.data.route(backend, now, origin, call, &Routing::default(), effects);
+        }
+    }
+}
