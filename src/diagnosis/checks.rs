@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Unready;
 use super::members::Cluster;
+use super::remedy::{Remedy, cli, cli_at, command, remedy};
 use super::report::Report;
 use super::{AWAIT_PAGES, Findings, duration, nodes, quoted, size};
 use crate::proto::trust::Trust;
@@ -43,14 +44,16 @@ fn space(cluster: &Cluster<'_>, found: &mut Findings) {
     let largest = cluster.reports().find_map(|it| it.largest_keys.as_ref());
     let consumer = largest.map_or(String::new(), |keys| format!("; {keys}"));
     let search = largest
-        .map_or("in each database, `rkv-cli -n NUMBER --bigkeys`".to_owned(), |keys| {
-            cluster.command(&format!("-n {} --bigkeys", keys.database))
+        .map_or(remedy!["in each database, ", cli("-n NUMBER --bigkeys")], |keys| {
+            cluster.command(format!("-n {} --bigkeys", keys.database))
         });
-    let add_memory = &*format!(
-        "delete keys ({search} finds the largest), or add memory, list a cache in \
-         limits.cache_keys or raise limits.max_memory on every node and run {}",
+    let add_memory = remedy![
+        "delete keys (",
+        search,
+        " finds the largest), or add memory, list a cache in limits.cache_keys or raise \
+         limits.max_memory on every node and run ",
         cluster.command_on_each("CONFIG RELOAD")
-    );
+    ];
     let refusal = cluster.reports().filter(|it| it.is_available).find_map(|it| {
         Some((
             it.id,
@@ -62,42 +65,51 @@ fn space(cluster: &Cluster<'_>, found: &mut Findings) {
     if let Some((id, error)) = refusal {
         let action = match Unready::of(error) {
             Unready::MemoryFull => add_memory,
-            _ => "enlarge the full disks, or delete keys or unrelated files; `df` shows them",
+            _ => remedy![
+                "enlarge the full disks, or delete keys or unrelated files; ",
+                command("df"),
+                " shows them"
+            ],
         };
         let message = format!("node {id} refuses commands that add data: {error}");
         let message = message.trim_end_matches('.').to_owned() + &consumer;
-        found.problem("writes_refused", None, message, action.to_owned());
+        found.problem("writes_refused", None, message, action);
     } else if let Some(report) = tight.min_by_key(|it| it.memory_limit_bytes) {
         let (used, limit) = (size(kept(report)), size(report.memory_limit_bytes));
         let data =
             if report.memory_evictable_bytes > 0 { "data outside the cache" } else { "data" };
         let message = format!("the {data} takes {used} of the memory limit of {limit}{consumer}");
-        found.problem("memory_low", None, message, add_memory.to_owned());
+        found.problem("memory_low", None, message, add_memory);
     }
 }
 
 fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) {
     let id = report.id;
-    let mut problem = |code, message: String, action: &str| {
-        found.problem(code, Some(id), message, action.to_owned());
-    };
+    let mut problem =
+        |code, message, action: Remedy| found.problem(code, Some(id), message, action);
     let needed = report.disk_needed_bytes;
     let free = size(report.disk_free_bytes);
-    let add_disk = format!(
-        "enlarge the disk or delete unrelated files, then confirm with `rkv-cli -c {address} SAVE`"
-    );
+    let add_disk = remedy![
+        "enlarge the disk or delete unrelated files, then confirm with ",
+        cli_at(address, "SAVE")
+    ];
     if report.is_snapshot_failing {
         let message = format!("node {id} has no disk space for a snapshot; {free} is free");
-        problem("snapshot_failing", message, &add_disk);
+        problem("snapshot_failing", message, add_disk);
     } else if report.disk_free_bytes < needed {
         let message = format!("node {id} has {free} of free disk space; it needs {}", size(needed));
-        problem("disk_low", message, &add_disk);
+        problem("disk_low", message, add_disk);
     }
     if report.is_disk_stalled {
         let message = format!("a disk write on node {id} does not complete");
-        let action = "on its host, check the disk with `dmesg` and `iostat -x 1` (package sysstat); the \
-                      node resumes when the write completes. If the disk has failed, replace the \
-                      node; see docs/MEMBERSHIP.md";
+        let action = remedy![
+            "on its host, check the disk with ",
+            command("dmesg"),
+            " and ",
+            command("iostat -x 1"),
+            " (package sysstat); the node resumes when the write completes. If the disk has \
+             failed, replace the node; see docs/MEMBERSHIP.md"
+        ];
         problem("disk_stalled", message, action);
     }
     if let Some(site) = &report.refusing_after {
@@ -105,37 +117,47 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
         problem(
             "command_panicked",
             format!("node {id} has panicked while {site}, and refuses {refused}"),
-            &format!(
-                "report the panic in its log as a bug, and stop sending the command; \
-                 `rkv-cli -c {address} RAFT RETRY` ends the refusal"
-            ),
+            remedy![
+                "report the panic in its log as a bug, and stop sending the command; ",
+                cli_at(address, "RAFT RETRY"),
+                " ends the refusal"
+            ],
         );
     }
     if let Some(site) = &report.postponing_after {
         let mut message = format!("node {id} has panicked while {site}, and postpones that work");
         let mut action =
-            "report the panic in its log as a bug, and install a binary without it".to_owned();
+            Remedy::from("report the panic in its log as a bug, and install a binary without it");
         if site.contains("snapshot") {
             message +=
                 &format!("; its log has grown to {}, and {free} is free", size(report.log_bytes));
         }
         let checks = [("snapshot", "SAVE"), ("comparison", "RAFT COMPARE")];
         if let Some((_, check)) = checks.iter().find(|(task, _)| site.contains(task)) {
-            action += &format!(
-                "; or stop it, find the key with `raftkvd verify -c FILE --replay`, start it, \
-                 delete that key, {AWAIT_PAGES}, and run `rkv-cli -c {address} RAFT RETRY`; then confirm with {check}"
-            );
+            action = remedy![
+                action,
+                "; or stop it, find the key with ",
+                command("raftkvd verify -c FILE --replay"),
+                format!(", start it, delete that key, {AWAIT_PAGES}, and run "),
+                cli_at(address, "RAFT RETRY"),
+                format!("; then confirm with {check}")
+            ];
         }
-        problem("task_panicked", message, &action);
+        problem("task_panicked", message, action);
     }
     if report.diverging_peers > 0 {
         problem(
             "diverged",
             format!("the data of node {id} differs from that of a peer"),
-            "start any node that is down, so that a majority decides and the diverged node exits; \
-             `grep DIVERGENCE` in the logs names it. Back up another node with \
-             `rkv-cli -c ADDRESS snapshot save FILE`; then restart the diverged node and readmit it. \
-             If no node exits, see docs/RECOVERY.md#when-no-majority-decides",
+            remedy![
+                "start any node that is down, so that a majority decides and the diverged node \
+                 exits; ",
+                command("grep DIVERGENCE"),
+                " in the logs names it. Back up another node with ",
+                cli_at("ADDRESS", "snapshot save FILE"),
+                "; then restart the diverged node and readmit it. If no node exits, see \
+                 docs/RECOVERY.md#when-no-majority-decides"
+            ],
         );
     }
     if is_near(report.clients, report.clients_limit) {
@@ -145,17 +167,23 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
                 "node {id} has {} clients, and its limit is {}",
                 report.clients, report.clients_limit
             ),
-            &format!(
-                "look for leaked connections with `rkv-cli -c {address} CLIENT LIST`, or raise \
-                 limits.max_clients and restart it"
-            ),
+            remedy![
+                "look for leaked connections with ",
+                cli_at(address, "CLIENT LIST"),
+                ", or raise limits.max_clients and restart it"
+            ],
         );
     }
     if report.clock_offset_ms.unsigned_abs() > CLOCK_OFFSET_MS {
         let offset = report.clock_offset_ms;
         let message = format!("the clock of node {id} is {offset:+} ms from the cluster's time");
-        let action = "compare `date -u` on every node, because the cluster's time follows the majority, \
-                      which may be wrong; turn on NTP where it is off, as with `timedatectl set-ntp true`";
+        let action = remedy![
+            "compare ",
+            command("date -u"),
+            " on every node, because the cluster's time follows the majority, which may be wrong; \
+             turn on NTP where it is off, as with ",
+            command("timedatectl set-ntp true")
+        ];
         problem("clock_offset", message, action);
     }
     let soon = now_seconds.saturating_add(CERTIFICATE_SECONDS);
@@ -169,17 +197,20 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
                 "certificate_expiring",
                 format!("the CA of node {id}'s certificate {when}"),
                 "append a new CA to tls.ca_file on every node and give it to the clients, and then \
-                 replace the certificates; see docs/SECURITY.md",
+                 replace the certificates; see docs/SECURITY.md".into(),
             );
         }
         problem(
             "certificate_expiring",
             format!("a certificate of node {id} {when}"),
-            &format!(
-                "replace its files; with raftkv's own CA, move node{id}.pem and node{id}.key out of \
-                 the directory that has ca.key, run `raftkvd cert -c FILE --dir .` in that directory, \
-                 and copy the new files to the node"
-            ),
+            remedy![
+                format!(
+                    "replace its files; with raftkv's own CA, move node{id}.pem and node{id}.key \
+                     out of the directory that has ca.key, run "
+                ),
+                command("raftkvd cert -c FILE --dir ."),
+                " in that directory, and copy the new files to the node"
+            ],
         );
     }
 }
@@ -191,17 +222,22 @@ fn backup(view: &Report, now_seconds: u64, found: &mut Findings) {
             "backup_stale",
             None,
             format!("the continuous backup is {} behind", duration(age)),
-            "read its log, and restart `rkv-cli backup DIR`; if it has ended for good, `rkv-cli \
-             RAFT BACKEDUP 0`"
-                .to_owned(),
+            remedy![
+                "read its log, and restart ",
+                cli("backup DIR"),
+                "; if it has ended for good, ",
+                cli("RAFT BACKEDUP 0")
+            ],
         );
     }
     if view.is_backup_unread {
         let message =
             "the continuous backup could not read anything back, so its files are unverified";
-        let action = "let its key read the bucket, or check the backup with another key and \
-                      `raftkvd snapshot inspect URL`";
-        found.note("backup_unread", message.to_owned(), Some(action.to_owned()));
+        let action = remedy![
+            "let its key read the bucket, or check the backup with another key and ",
+            command("raftkvd snapshot inspect URL")
+        ];
+        found.note("backup_unread", message.to_owned(), Some(action));
     }
     let since_gap = view.backup_gap.map(|at| now_seconds.saturating_sub(at));
     if let Some(ago) = since_gap.filter(|ago| *ago < BACKUP_GAP_SECONDS) {
@@ -209,8 +245,12 @@ fn backup(view: &Report, now_seconds: u64, found: &mut Findings) {
             "backup_gap",
             None,
             format!("{} ago, the backup found a period that it cannot restore", duration(ago)),
-            "read its log; `raftkvd snapshot inspect DIR` lists what can be restored. The gap cannot \
-             be filled, and this problem clears an hour after it was found".to_owned(),
+            remedy![
+                "read its log; ",
+                command("raftkvd snapshot inspect DIR"),
+                " lists what can be restored. The gap cannot be filled, and this problem clears an \
+                 hour after it was found"
+            ],
         );
     }
 }
@@ -231,10 +271,10 @@ fn settings(cluster: &Cluster<'_>, found: &mut Findings) {
         let message = format!("{key} is {values}");
         if MUST_AGREE.iter().any(|prefix| key.starts_with(prefix)) {
             let apply = match key.starts_with("raft.") {
-                true => "restart the changed nodes one at a time".to_owned(),
-                false => format!("run {}", cluster.command_on_each("CONFIG RELOAD")),
+                true => "restart the changed nodes one at a time".into(),
+                false => remedy!["run ", cluster.command_on_each("CONFIG RELOAD")],
             };
-            let action = format!("set one value in every node's configuration file, and {apply}");
+            let action = remedy!["set one value in every node's configuration file, and ", apply];
             found.problem("setting_differs", None, message, action);
         } else {
             found.note("setting_differs", message, None);
@@ -252,14 +292,14 @@ fn security(cluster: &Cluster<'_>, found: &mut Findings) {
             format!("clients need a password on {}, but not on {}", nodes(&closed), nodes(&open));
         let action = "set auth.password_file in their configuration files, and send them SIGUSR1";
         let node = (open.len() == 1).then(|| open[0]);
-        found.problem("password_missing", node, message, action.to_owned());
+        found.problem("password_missing", node, message, action);
     }
     let with_tls = || cluster.reports().filter_map(|it| Some((it.id, it.trust.as_ref()?)));
     for (id, trust) in with_tls() {
         if trust.lacks_usage {
             let message = format!("node {id} could make no new connection: {}", Trust::USAGE_RULE);
             let action = "restart no node, and replace its certificate; it reloads the file";
-            found.problem("certificate_untrusted", Some(id), message, action.to_owned());
+            found.problem("certificate_untrusted", Some(id), message, action);
         }
         let refusing: Vec<_> =
             with_tls().filter(|(_, other)| !other.accepts(trust)).map(|(id, _)| id).collect();
@@ -270,7 +310,7 @@ fn security(cluster: &Cluster<'_>, found: &mut Findings) {
                 nodes(&refusing)
             );
             let action = "restart no node, and append that CA to the file; nodes reload it";
-            found.problem("certificate_untrusted", Some(id), message, action.to_owned());
+            found.problem("certificate_untrusted", Some(id), message, action);
         }
     }
 }
@@ -278,12 +318,10 @@ fn security(cluster: &Cluster<'_>, found: &mut Findings) {
 fn upgrade(cluster: &Cluster<'_>, found: &mut Findings) {
     if let Some(versions) = difference(cluster.reports().map(|it| (it.id, &it.version))) {
         let action = match cluster.has_member(super::State::Halted) {
-            true => "give the halted nodes the version of a node that serves".to_owned(),
-            false => {
-                "upgrade the remaining nodes one at a time, and wait until each is ok".to_owned()
-            }
+            true => "give the halted nodes the version of a node that serves",
+            false => "upgrade the remaining nodes one at a time, and wait until each is ok",
         };
-        found.note("versions_differ", format!("the version is {versions}"), Some(action));
+        found.note("versions_differ", format!("the version is {versions}"), Some(action.into()));
     }
     // A new leader may not know of a hold yet.
     let holders: BTreeSet<_> = cluster.reports().flat_map(|it| &it.upgrade_held_by).collect();
@@ -292,11 +330,11 @@ fn upgrade(cluster: &Cluster<'_>, found: &mut Findings) {
     let newest = cluster.reports().map(|it| it.known_command_set).max().unwrap_or(active);
     if !holders.is_empty() {
         let message = format!("the upgrade is held at command set {active} by {}", nodes(&holders));
-        let action = format!(
-            "once every node runs the new release, end the hold with {}; after that, no node can be \
-             downgraded",
-            cluster.command("raft finalize")
-        );
+        let action = remedy![
+            "once every node runs the new release, end the hold with ",
+            cluster.command("raft finalize"),
+            "; after that, no node can be downgraded"
+        ];
         found.note("upgrade_held", message, Some(action));
     } else if newest > active && cluster.view.applied_index > 0 {
         let message = format!(
@@ -312,7 +350,7 @@ fn changes(cluster: &Cluster<'_>, found: &mut Findings) {
         found.note(
             "migration_in_progress",
             "a live migration is in progress, so only the importer can write".to_owned(),
-            Some(format!("to end it, {} or --abort", cluster.command("import URL --finish"))),
+            Some(remedy!["to end it, ", cluster.command("import URL --finish"), " or --abort"]),
         );
     }
     let is_voter = |it: &&Report| cluster.view.member(it.id).is_some_and(|it| it.vote == "yes");
@@ -325,8 +363,7 @@ fn changes(cluster: &Cluster<'_>, found: &mut Findings) {
             "node {id} has the highest priority, but RAFT TRANSFER has made node {} the leader",
             cluster.view.id
         );
-        let action =
-            format!("to move it back, {}", cluster.command(&format!("RAFT TRANSFER {id}")));
+        let action = remedy!["to move it back, ", cluster.command(format!("RAFT TRANSFER {id}"))];
         found.note("leader_pinned", message, Some(action));
     }
     let joiners: BTreeMap<_, _> = cluster.reports().flat_map(|it| &it.joiners).collect();
@@ -334,12 +371,12 @@ fn changes(cluster: &Cluster<'_>, found: &mut Findings) {
     {
         let message = format!("node {id} is configured and asks to join, but is not a member");
         let addresses: Vec<_> = addresses.iter().map(|address| quoted(address)).collect();
-        let command = cluster.command(&format!("RAFT ADD {id} {}", addresses.join(" ")));
+        let add = cluster.command(format!("RAFT ADD {id} {}", addresses.join(" ")));
         found.note_on(
             "awaits_admission",
             *id,
             message,
-            format!("add it with {command}, or stop it"),
+            remedy!["add it with ", add, ", or stop it"],
         );
     }
     for member in &cluster.view.members {

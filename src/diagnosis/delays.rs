@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::members::Cluster;
+use super::remedy::{cli_at, command, remedy};
 use super::report::Report;
 use super::{Findings, duration};
 
@@ -118,7 +119,7 @@ fn script(
          {gateway} sent it",
         duration(*age_seconds)
     );
-    let action = format!("`rkv-cli -c {address} SCRIPT KILL` stops it, and it then has no effect");
+    let action = remedy![cli_at(address, "SCRIPT KILL"), " stops it, and it then has no effect"];
     found.note_on("script_running", *id, message, action);
 }
 
@@ -132,7 +133,7 @@ fn pause(Report { id, blockers, .. }: &Report, address: &str, found: &mut Findin
         duration(pause.left_seconds),
         pause.sender.as_ref().map_or("a client".to_owned(), Sender::to_string)
     );
-    let action = format!("`rkv-cli -c {address} CLIENT UNPAUSE` ends it");
+    let action = remedy![cli_at(address, "CLIENT UNPAUSE"), " ends it"];
     match pause.holds_reads {
         true => found.problem("clients_paused", Some(*id), message, action),
         false => found.note_on("clients_paused", *id, message, action),
@@ -161,17 +162,23 @@ fn speed(cluster: &Cluster<'_>, report: &Report, address: &str, found: &mut Find
         false => "a majority is faster, so at most this node's clients wait for that",
     };
     if let Some(ms) = slow_ms(report.speed.sync_us) {
-        let action = "on its host, check the disk with `iostat -x 1` (package sysstat), and the \
-                      volume's limits";
+        let action = remedy![
+            "on its host, check the disk with ",
+            command("iostat -x 1"),
+            " (package sysstat), and the volume's limits"
+        ];
         let message = format!("a log sync on node {id} takes {ms} ms; {effect}");
-        found.note_on("slow_disk", id, message, action.to_owned());
+        found.note_on("slow_disk", id, message, action);
     }
     if let Some(ms) = slow_ms(round_trip_us(cluster, report)) {
-        let action = "compare it with `ping`; if that is much faster, messages wait for bandwidth \
-                      or for a busy node";
+        let action = remedy![
+            "compare it with ",
+            command("ping"),
+            "; if that is much faster, messages wait for bandwidth or for a busy node"
+        ];
         let message =
             format!("a round trip between node {id} and the leader takes {ms} ms; {effect}");
-        found.note_on("slow_link", id, message, action.to_owned());
+        found.note_on("slow_link", id, message, action);
     }
     if let Some(percent @ BUSY_PERCENT..) = report.speed.loop_percent
         && report.blockers.script.is_none()
@@ -180,10 +187,11 @@ fn speed(cluster: &Cluster<'_>, report: &Report, address: &str, found: &mut Find
         let message = format!(
             "the event loop of node {id} is busy {percent}% of the time, and {waiting} wait for it"
         );
-        let action = format!(
-            "find the load with `rkv-cli -c {address} INFO commandstats scriptstats`, SLOWLOG GET \
-             and CLIENT LIST, and check that the node gets a whole core"
-        );
+        let action = remedy![
+            "find the load with ",
+            cli_at(address, "INFO commandstats scriptstats"),
+            ", SLOWLOG GET and CLIENT LIST, and check that the node gets a whole core"
+        ];
         found.note_on("loop_busy", id, message, action);
     }
 }

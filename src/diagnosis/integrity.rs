@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::members::Cluster;
+use super::remedy::{command, remedy};
 use super::report::Integrity;
 use super::{Findings, nodes};
 
@@ -29,21 +30,33 @@ fn files(cluster: &Cluster<'_>, found: &mut Findings) {
             let message = format!("node {id} might not survive a restart: {what}");
             let action = if what.contains("Permission denied") {
                 "do not restart it; restore the owner and mode of its data directory and its files"
+                    .into()
             } else {
-                "do not restart it: it is repairing the file, which needs a leader and free disk \
-                 space; check its disk with `dmesg`"
+                remedy![
+                    "do not restart it: it is repairing the file, which needs a leader and free \
+                     disk space; check its disk with ",
+                    command("dmesg")
+                ]
             };
-            found.problem("file_damaged", Some(id), message, action.to_owned());
+            found.problem("file_damaged", Some(id), message, action);
         } else if let Some(what) = &report.integrity.repaired {
             let message = format!("node {id} has repaired a file: {what}");
-            let action = "check its disk with `dmesg`, and replace it if that recurs";
-            found.note("file_repaired", message, Some(action.to_owned()));
+            let action = remedy![
+                "check its disk with ",
+                command("dmesg"),
+                ", and replace it if that recurs"
+            ];
+            found.note("file_repaired", message, Some(action));
         }
         for follower in &report.integrity.losing_followers {
             let message =
                 format!("node {follower} had lost entries, and node {id} has sent them again");
-            let action = "check its disk with `dmesg`; if the node reports no damaged file, something under it may ignore syncs";
-            found.note_on("entries_lost", *follower, message, action.to_owned());
+            let action = remedy![
+                "check its disk with ",
+                command("dmesg"),
+                "; if the node reports no damaged file, something under it may ignore syncs"
+            ];
+            found.note_on("entries_lost", *follower, message, action);
         }
     }
 }
@@ -59,11 +72,12 @@ fn contents(cluster: &Cluster<'_>, found: &mut Findings) {
     let is_wiped = |id: u64| cluster.reports().any(|it| it.id == id && it.role == "recovering");
     for id in differing.iter().copied().filter(|id| !is_wiped(*id)) {
         let message = format!("the contents of node {id} differ from those of the majority");
-        let action = format!(
+        let action = remedy![
             "while all other voters are ok, stop it, move its data directory away, start it, and \
-             readmit it with {}; do not restore a backup that was taken from it",
-            cluster.command(&format!("RAFT ADD {id}"))
-        );
+             readmit it with ",
+            cluster.command(format!("RAFT ADD {id}")),
+            "; do not restore a backup that was taken from it"
+        ];
         found.problem("contents_differ", Some(id), message, action);
     }
     if differing.is_empty() && !undecided.is_empty() {
@@ -71,12 +85,14 @@ fn contents(cluster: &Cluster<'_>, found: &mut Findings) {
             "the contents differ among {}, and no independent majority shows which are right",
             nodes(&undecided)
         );
-        let action = format!(
-            "wipe no node, and save each with `snapshot save FILE --stale`; then start any that is \
-             down, and compare again with {}. If that names no node, choose the correct one as \
-             described in docs/RECOVERY.md#when-no-majority-decides",
-            cluster.command("RAFT COMPARE")
-        );
+        let action = remedy![
+            "wipe no node, and save each with ",
+            command("snapshot save FILE --stale"),
+            "; then start any that is down, and compare again with ",
+            cluster.command("RAFT COMPARE"),
+            ". If that names no node, choose the correct one as described in \
+             docs/RECOVERY.md#when-no-majority-decides"
+        ];
         found.problem("contents_differ", None, message, action);
     }
 }

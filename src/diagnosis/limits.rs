@@ -10,6 +10,7 @@ use serde_json::Value as Json;
 
 use super::delays::Sender;
 use super::members::Cluster;
+use super::remedy::{Remedy, cli_at, command, remedy};
 use super::report::Report;
 use super::{Findings, count, duration, size};
 use crate::proto::reply::{OVER_LARGE_MEMORY, escape_echo};
@@ -41,12 +42,27 @@ pub struct Limit {
     /// How the errors start that it causes. The other cases are counted where they happen.
     pub errors: &'static [&'static str],
     pub usage: Usage,
-    /// `{cli}` stands for `rkv-cli` with the node's address, `{id}` for the largest consumer's
-    /// largest connection, and `{filters}` for all of its connections.
-    remedy: &'static str,
+    /// Takes the node's address. Returns `None` if the shortage lacks the consumer to act on.
+    remedy: fn(&str, &Shortage) -> Option<Remedy>,
 }
 
-const KILL: &str = "fix that program; `{cli} CLIENT KILL ID {id}` frees what that connection holds";
+/// Closes the largest consumer's largest connection.
+fn kill(address: &str, shortage: &Shortage) -> Option<Remedy> {
+    let largest = shortage.client.as_ref().filter(|_| shortage.amount.is_some())?;
+    let kill = cli_at(address, format!("CLIENT KILL ID {}", largest.id));
+    Some(remedy!["fix that program; ", kill, " frees what that connection holds"])
+}
+
+/// Closes all of the largest consumer's connections.
+fn kill_all(address: &str, shortage: &Shortage) -> Option<Remedy> {
+    Some(remedy![
+        "fix a program that leaks connections, or raise the limit and ",
+        command("ulimit -n"),
+        " and restart the node; meanwhile, ",
+        cli_at(address, format!("CLIENT KILL {} NODE SELF", shortage.filters.as_ref()?)),
+        " closes that consumer's connections"
+    ])
+}
 
 /// Declares each limit, and the list of all.
 macro_rules! limits {
@@ -58,48 +74,55 @@ macro_rules! limits {
 }
 
 limits! {
-    CLIENTS = ("clients", "limits.max_clients", Usage::Connections, [],
-        "fix a program that leaks connections, or raise the limit and `ulimit -n` and restart the \
-         node; meanwhile, `{cli} CLIENT KILL {filters} NODE SELF` closes that consumer's connections");
+    CLIENTS = ("clients", "limits.max_clients", Usage::Connections, [], kill_all);
     CLIENT_BUFFERS = ("client_buffers", "a limit on the clients' buffers", Usage::Offender, [],
-        "make that client read its replies or send less at once; the log names the setting to raise");
+        |_, _| Some("make that client read its replies or send less at once; the log names the \
+            setting to raise".into()));
     UNREAD_REPLIES = ("unread_replies", "half of limits.max_client_buffers with unread replies",
-        Usage::Buffers, [], KILL);
+        Usage::Buffers, [], kill);
     LARGE_COMMAND_MEMORY = ("large_command_memory", "limits.large_command_memory", Usage::Buffers,
-        [OVER_LARGE_MEMORY], KILL);
+        [OVER_LARGE_MEMORY], kill);
     UNREAD_MESSAGES = ("unread_messages", "a limit on unread messages", Usage::Offender, [],
-        "send that client fewer messages or changes, or check that it keeps reading them");
+        |_, _| Some("send that client fewer messages or changes, or check that it keeps reading \
+            them".into()));
     WAITING_COMMANDS = ("waiting_commands", "the limit on commands that follow a blocked one",
-        Usage::Offender, [], "make that client wait for its replies before it sends more");
+        Usage::Offender, [],
+        |_, _| Some("make that client wait for its replies before it sends more".into()));
     TRANSACTIONS = ("transactions", "the limit on queued commands and watched keys",
-        Usage::Transaction, ["ERR queued commands and watched keys"], KILL);
+        Usage::Transaction, ["ERR queued commands and watched keys"], kill);
     SUBSCRIPTIONS = ("subscriptions", "the limit on subscriptions", Usage::Subscriptions,
-        ["ERR too many subscriptions on this node"], KILL);
+        ["ERR too many subscriptions on this node"], kill);
     WATCHES = ("watches", "the limit on watches", Usage::Watches,
-        ["ERR too many watches on this node"], KILL);
+        ["ERR too many watches on this node"], kill);
     MONITORS = ("monitors", "the limit on MONITOR clients", Usage::Monitors,
-        ["ERR too many monitors on this node"], KILL);
+        ["ERR too many monitors on this node"], kill);
     LISTINGS = ("listings", "the limit on KEYS commands in progress", Usage::Listings,
-        ["ERR too many large KEYS commands"], "make that program use SCAN instead");
+        ["ERR too many large KEYS commands"],
+        |_, _| Some("make that program use SCAN instead".into()));
     LEASES = ("leases", "the limit on leases", Usage::Calls("lease|grant"),
         ["ERR too many leases (at most"],
-        "use shorter TTLs; `{cli} LEASE LIST` shows the leases, and LEASE REVOKE deletes one with \
-         its keys");
+        |address, _| Some(remedy!["use shorter TTLs; ", cli_at(address, "LEASE LIST"),
+            " shows the leases, and LEASE REVOKE deletes one with its keys"]));
     LEASED_KEYS = ("leased_keys", "a limit on the keys of leases", Usage::Offender,
         ["ERR too many keys are attached to leases"],
-        "spread the keys over more leases; if all leases together are full, give keys a TTL instead");
+        |_, _| Some("spread the keys over more leases; if all leases together are full, give \
+            keys a TTL instead".into()));
     SESSIONS = ("sessions", "a limit on sessions or their replies", Usage::Calls("session|open"), [],
-        "the least recently used sessions are closed; make programs reuse or close theirs");
+        |_, _| Some("the least recently used sessions are closed; make programs reuse or close \
+            theirs".into()));
     FUNCTIONS = ("functions", "the limit on function libraries", Usage::Calls("function|load"),
         ["ERR all libraries together"],
-        "`{cli} FUNCTION LIST` shows them, and FUNCTION DELETE removes one");
+        |address, _| Some(remedy![cli_at(address, "FUNCTION LIST"),
+            " shows them, and FUNCTION DELETE removes one"]));
     SCRIPT_TIME = ("script_time", "scripts.time_limit_ms", Usage::Offender,
         ["ERR the script exceeded scripts.time_limit_ms",
          "EXECABORT Transaction discarded because of: the script exceeded scripts.time_limit_ms"],
-        "fix that client's script, or lower the limit so that other commands wait less");
+        |_, _| Some("fix that client's script, or lower the limit so that other commands wait \
+            less".into()));
     MEMORY = ("memory", "the memory limit", Usage::Keys,
-        ["OOM command not allowed", "OOM the memory limit is exceeded"], "");
-    DISK = ("disk", "the disks' capacity", Usage::Keys, ["MISCONF too many of the nodes' disks"], "");
+        ["OOM command not allowed", "OOM the memory limit is exceeded"], |_, _| None);
+    DISK = ("disk", "the disks' capacity", Usage::Keys, ["MISCONF too many of the nodes' disks"],
+        |_, _| None);
 }
 
 /// A limit that a node has reached in the last minutes.
@@ -180,21 +203,9 @@ impl Limit {
         )
     }
 
-    fn remedy(&self, cli: &str, shortage: &Shortage) -> String {
-        let largest = shortage.client.as_ref().filter(|_| shortage.amount.is_some());
-        let fields = [
-            ("{cli}", Some(cli.to_owned())),
-            ("{id}", largest.map(|it| it.id.to_string())),
-            ("{filters}", shortage.filters.clone()),
-        ];
-        let mut remedy = self.remedy.to_owned();
-        for (name, value) in fields.into_iter().filter(|(name, _)| self.remedy.contains(name)) {
-            let Some(value) = value else {
-                return format!("`{cli} CLIENT LIST` shows who uses it now");
-            };
-            remedy = remedy.replace(name, &value);
-        }
-        remedy
+    fn remedy(&self, address: &str, shortage: &Shortage) -> Remedy {
+        (self.remedy)(address, shortage)
+            .unwrap_or_else(|| remedy![cli_at(address, "CLIENT LIST"), " shows who uses it now"])
     }
 }
 
@@ -223,7 +234,7 @@ pub(super) fn run(cluster: &Cluster<'_>, found: &mut Findings) {
                 duration(shortage.age_seconds),
                 limit.describe_consumer(shortage)
             );
-            let action = limit.remedy(&format!("rkv-cli -c {}", member.listed.client), shortage);
+            let action = limit.remedy(&member.listed.client, shortage);
             found.note_on("limit_reached", report.id, message, action);
         }
     }

@@ -2,10 +2,11 @@
 
 use serde::Serialize;
 
+use super::remedy::{Remedy, cli, cli_at, command, remedy};
 use super::report::{Listed, Report, explain_found};
 use super::{
-    AWAIT_PAGES, Answer, Findings, Missing, RELAYED, REPAIRING, SALVAGE, Unready, access_advice,
-    delays, nodes,
+    AWAIT_PAGES, Answer, Findings, Missing, RELAYED, REPAIRING, Unready, access_advice, delays,
+    nodes, salvage,
 };
 
 /// A member that lacks more entries than this is catching up. The alert rule has the same value.
@@ -164,18 +165,17 @@ impl<'a> Cluster<'a> {
     }
 
     /// An `rkv-cli` command line that reaches that node.
-    pub fn command(&self, arguments: &str) -> String {
+    pub fn command(&self, arguments: impl Into<String>) -> Remedy {
         match self.entry() {
-            Some(address) => format!("`rkv-cli -c {address} {arguments}`"),
-            None => format!("`rkv-cli {arguments}`"),
+            Some(address) => cli_at(address, arguments),
+            None => cli(arguments),
         }
     }
 
     /// A command line for each member that has reported.
-    pub fn command_on_each(&self, arguments: &str) -> String {
+    pub fn command_on_each(&self, arguments: &str) -> Remedy {
         let asked = self.evidence.iter().filter(|member| member.report.is_ok());
-        let lines = asked.map(|it| format!("`rkv-cli -c {} {arguments}`", it.listed.client));
-        lines.collect::<Vec<_>>().join(", ")
+        asked.flat_map(|it| [", ".into(), cli_at(&it.listed.client, arguments)]).skip(1).collect()
     }
 
     /// Whether each member takes anonymous commands. One that does refuses a login, and so may
@@ -262,7 +262,7 @@ impl<'a> Cluster<'a> {
                 nodes(ids)
             );
             let action = "if clients run here too, check the client addresses and the firewall";
-            found.note(RELAYED, message, Some(action.to_owned()));
+            found.note(RELAYED, message, Some(action.into()));
         }
         for answer in self.answers.iter().filter(|answer| answer.is_given) {
             self.check_given(answer, found);
@@ -276,17 +276,20 @@ impl<'a> Cluster<'a> {
             Ok(report) => report.health_error.as_deref().unwrap_or("it cannot serve commands"),
             Err(Missing::Silent(why) | Missing::Unreachable(why) | Missing::Refused(why)) => why,
         };
-        let recheck = format!("`rkv-cli -c {client} RAFT HEALTH`");
+        let readmit = self.command(format!("RAFT ADD {id}"));
         if let Some(claimant) = member.report.as_ref().ok().and_then(|it| it.claimed_by) {
             let message = format!(
                 "node {id} is a cluster of its own, but node {claimant} of another cluster counts \
                  it as a member"
             );
-            let action = format!(
+            let action = remedy![
                 "if it was meant to join, stop it, move its data directory away, and start it with \
-                 --join, and if it was a member before, run `RAFT ADD {id}` on the other cluster; \
-                 otherwise run `RAFT REMOVE {id}` there"
-            );
+                 --join, and if it was a member before, run ",
+                command(format!("RAFT ADD {id}")),
+                " on the other cluster; otherwise run ",
+                command(format!("RAFT REMOVE {id}")),
+                " there"
+            ];
             found.problem("cluster_mismatch", node, message, action);
         }
         let (code, message, action) = match member.state {
@@ -298,9 +301,9 @@ impl<'a> Cluster<'a> {
             State::NotChecked => {
                 let message = format!("node {id} gave no report: {cause}");
                 let action = if self.answers.iter().any(|it| it.address == *client) {
-                    access_advice(cause)
+                    access_advice(cause).into()
                 } else {
-                    "run `rkv-cli status`, which asks each node directly"
+                    remedy!["run ", cli("status"), ", which asks each node directly"]
                 };
                 return found.skip("no_report", node, message, action);
             }
@@ -315,14 +318,15 @@ impl<'a> Cluster<'a> {
                         "the files of node {id} were deleted while it ran; it has only its memory"
                     ),
                     match self.is_available() {
-                        true => format!(
-                            "stop it, empty its data directory, start it, and run {}",
-                            self.command(&format!("RAFT ADD {id}"))
-                        ),
-                        false => format!(
-                            "do not stop it before `rkv-cli -c {client} snapshot save node{id}.rkv \
-                         --stale` has saved its data; see docs/RECOVERY.md"
-                        ),
+                        true => remedy![
+                            "stop it, empty its data directory, start it, and run ",
+                            readmit
+                        ],
+                        false => remedy![
+                            "do not stop it before ",
+                            cli_at(client, format!("snapshot save node{id}.rkv --stale")),
+                            " has saved its data; see docs/RECOVERY.md"
+                        ],
                     },
                 )
             }
@@ -333,23 +337,29 @@ impl<'a> Cluster<'a> {
                 return;
             }
             _ if member.listed.found.is_some() => {
-                let [cause, action] = explain_found(member.listed.found.as_deref().unwrap_or(""));
-                ("cluster_mismatch", format!("node {id} is missing: {cause}"), action.to_owned())
+                let (cause, action) = explain_found(member.listed.found.as_deref().unwrap_or(""));
+                ("cluster_mismatch", format!("node {id} is missing: {cause}"), action)
             }
             State::Down => {
-                let mut action =
-                    "start or restart it with `raftkvd -c FILE`, and check its network".to_owned();
-                // A membership change needs a majority.
-                if self.is_available() {
-                    let command = self.command(&match member.listed.vote.as_str() {
-                        "no" => format!("RAFT REMOVE {id}"),
-                        _ => format!("RAFT REPLACE {id} NEW_ID PEER_ADDRESS CLIENT_ADDRESS"),
-                    });
-                    action += &format!("; if it is lost for good, {command}");
-                    if member.listed.vote != "no" {
-                        action += " once the new node runs with --join";
-                    }
-                }
+                let start = remedy![
+                    "start or restart it with ",
+                    command("raftkvd -c FILE"),
+                    ", and check its network"
+                ];
+                let lost = "; if it is lost for good, ";
+                let action = match member.listed.vote.as_str() {
+                    // A membership change needs a majority.
+                    _ if !self.is_available() => start,
+                    "no" => remedy![start, lost, self.command(format!("RAFT REMOVE {id}"))],
+                    _ => remedy![
+                        start,
+                        lost,
+                        self.command(format!(
+                            "RAFT REPLACE {id} NEW_ID PEER_ADDRESS CLIENT_ADDRESS"
+                        )),
+                        " once the new node runs with --join"
+                    ],
+                };
                 ("member_down", format!("node {id} at {client} is down: {cause}"), action)
             }
             State::NoAnswer => (
@@ -358,29 +368,27 @@ impl<'a> Cluster<'a> {
                     "node {id} does not answer at {client}, although node {observer} reaches it: \
                      {cause}"
                 ),
-                format!(
+                remedy![
                     "check its load, its number of clients and the firewall; if the address is \
-                     wrong, {}",
-                    self.command(&format!("RAFT MOVE {id} PEER_ADDRESS CLIENT_ADDRESS"))
-                ),
+                     wrong, ",
+                    self.command(format!("RAFT MOVE {id} PEER_ADDRESS CLIENT_ADDRESS"))
+                ],
             ),
             State::Recovering => {
-                let add = self.command(&format!("RAFT ADD {id}"));
-                let action = match member.listed.role == "recovering" || member.listed.is_reachable
-                {
+                let first = match member.listed.role == "recovering" || member.listed.is_reachable {
                     _ if !self.is_available() => {
-                        format!("check its disk; once a majority works again, {add}")
+                        "check its disk; once a majority works again, ".to_owned()
                     }
-                    true => format!("check its disk, then {add}"),
+                    true => "check its disk, then ".to_owned(),
                     false => format!(
                         "check its disk and the network to its peer address; once node {observer} \
-                         has reached it, {add}"
+                         has reached it, "
                     ),
                 };
                 (
                     "member_recovering",
                     format!("node {id} has lost its data, and does not vote"),
-                    action,
+                    remedy![first, readmit],
                 )
             }
             State::Repairing => {
@@ -395,20 +403,24 @@ impl<'a> Cluster<'a> {
                     self.evidence.iter().filter(is_absent).map(|it| it.listed.id).collect();
                 let action = match &absent[..] {
                     _ if self.is_available() => {
-                        "wait, and stop no other node; check its disk with `dmesg`".to_owned()
+                        remedy![
+                            "wait, and stop no other node; check its disk with ",
+                            command("dmesg")
+                        ]
                     }
-                    [] => SALVAGE.to_owned(),
-                    absent => format!("{} may have those entries, so {SALVAGE}", nodes(absent)),
+                    [] => salvage(),
+                    absent => remedy![nodes(absent), " may have those entries, so ", salvage()],
                 };
                 ("member_repairing", message, action)
             }
             State::CutOff => (
                 "member_cut_off",
                 format!("node {id} runs, but node {observer} cannot reach it"),
-                format!(
-                    "check the network to its peer address, which {} shows",
-                    self.command("RAFT NODES")
-                ),
+                remedy![
+                    "check the network to its peer address, which ",
+                    self.command("RAFT NODES"),
+                    " shows"
+                ],
             ),
             State::Halted => {
                 let cause = cause.split_once("halted: ").map_or(cause, |(_, cause)| cause);
@@ -416,29 +428,40 @@ impl<'a> Cluster<'a> {
                     it.listed.vote != "no" && it.state != State::Halted && it.state.may_vote()
                 };
                 let other_way = match self.is_available() && self.evidence.iter().any(serves) {
-                    true if cause.contains("loading a snapshot") => format!(
-                        "delete the keys that cannot be loaded, and restart no other node until then: \
-                         run {}, list them with `raftkvd snapshot restore check.rkv --drop-panicking \
-                         --data-dir check`, and do not confirm; delete them, {AWAIT_PAGES}, and run \
-                         SAVE on each node that serves; then stop this node, move its data directory \
-                         away, start it, and readmit it with {}",
+                    true if cause.contains("loading a snapshot") => remedy![
+                        "delete the keys that cannot be loaded, and restart no other node until \
+                         then: run ",
                         self.command("snapshot save check.rkv"),
-                        self.command(&format!("RAFT ADD {id}"))
-                    ),
-                    true => format!(
-                        "try again with `rkv-cli -c {client} RAFT RETRY`, on which it exits if it \
-                         panics again"
-                    ),
-                    false => "stop all nodes if every voter halts, and drop the command or the \
-                              key with `raftkvd recover-panic -c FILE`"
-                        .to_owned(),
+                        ", list them with ",
+                        command(
+                            "raftkvd snapshot restore check.rkv --drop-panicking --data-dir check"
+                        ),
+                        format!(
+                            ", and do not confirm; delete them, {AWAIT_PAGES}, and run SAVE on \
+                             each node that serves; then stop this node, move its data directory \
+                             away, start it, and readmit it with "
+                        ),
+                        readmit
+                    ],
+                    true => remedy![
+                        "try again with ",
+                        cli_at(client, "RAFT RETRY"),
+                        ", on which it exits if it panics again"
+                    ],
+                    false => remedy![
+                        "stop all nodes if every voter halts, and drop the command or the key \
+                         with ",
+                        command("raftkvd recover-panic -c FILE")
+                    ],
                 };
                 (
                     "member_halted",
                     format!("node {id} is halted: {cause}"),
-                    format!(
-                        "install a binary without the bug, or {other_way}; see docs/RECOVERY.md"
-                    ),
+                    remedy![
+                        "install a binary without the bug, or ",
+                        other_way,
+                        "; see docs/RECOVERY.md"
+                    ],
                 )
             }
             // `integrity.rs` reports this, with its remedy.
@@ -446,12 +469,16 @@ impl<'a> Cluster<'a> {
             State::NotReady if Unready::of(cause) == Unready::NoSecret => (
                 "other_hosts_refused",
                 format!("node {id} refuses clients on other hosts, because a user has no password"),
-                super::password_remedy(),
+                super::password_remedy().into(),
             ),
             State::Failing | State::NotReady => (
                 "member_failing",
                 format!("node {id} fails its health check: {cause}"),
-                format!("read its log, and remove the cause until {recheck} succeeds"),
+                remedy![
+                    "read its log, and remove the cause until ",
+                    cli_at(client, "RAFT HEALTH"),
+                    " succeeds"
+                ],
             ),
             State::CatchingUp => {
                 let snapshot = member.report.as_ref().map_or("", |it| &it.snapshot_state);
@@ -464,10 +491,11 @@ impl<'a> Cluster<'a> {
                 (
                     "member_catching_up",
                     format!("node {id} is catching up: {progress}"),
-                    format!(
-                        "wait, and stop no other node; `rkv-cli -c {client} RAFT INFO` shows its \
-                         progress"
-                    ),
+                    remedy![
+                        "wait, and stop no other node; ",
+                        cli_at(client, "RAFT INFO"),
+                        " shows its progress"
+                    ],
                 )
             }
         };
@@ -486,10 +514,11 @@ impl<'a> Cluster<'a> {
                     "link_down",
                     Some(report.id),
                     format!("node {} cannot reach {}", report.id, nodes(&lost)),
-                    format!(
-                        "check the network between their peer addresses, which {} shows",
-                        self.command("RAFT NODES")
-                    ),
+                    remedy![
+                        "check the network between their peer addresses, which ",
+                        self.command("RAFT NODES"),
+                        " shows"
+                    ],
                 );
             }
         }
@@ -510,17 +539,18 @@ impl<'a> Cluster<'a> {
                 let message = format!("node {} at {address} belongs to another cluster", report.id);
                 let action = "ask each address for its status alone, and send clients only to the \
                               cluster that has your data";
-                return found.problem("not_a_member", None, message, action.to_owned());
+                return found.problem("not_a_member", None, message, action);
             }
             // No node that has answered knows the members.
             Ok(report) if self.view.members.is_empty() => {
                 let cause = report.health_error.as_deref().unwrap_or("it has no data");
                 let message =
                     format!("node {} at {address} has no members yet: {cause}", report.id);
-                let action = format!(
-                    "start or reconnect the nodes that it waits for; `rkv-cli -c {address} RAFT \
-                     HEALTH` shows its progress"
-                );
+                let action = remedy![
+                    "start or reconnect the nodes that it waits for; ",
+                    cli_at(address, "RAFT HEALTH"),
+                    " shows its progress"
+                ];
                 return found.problem("not_a_member", None, message, action);
             }
             Ok(report) if self.view.member(report.id).is_none() => {
@@ -533,7 +563,7 @@ impl<'a> Cluster<'a> {
             Ok(_) => return,
         };
         let action =
-            format!("send clients only to the members that {} lists", self.command("RAFT NODES"));
+            remedy!["send clients only to the members that ", self.command("RAFT NODES"), " lists"];
         found.problem("not_a_member", None, message, action);
     }
 

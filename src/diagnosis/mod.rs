@@ -9,11 +9,11 @@
 //! the leader.
 
 mod checks;
-mod commands;
 mod delays;
 mod integrity;
 pub(crate) mod limits;
 mod members;
+mod remedy;
 pub(crate) mod report;
 mod takeover;
 #[cfg(test)]
@@ -22,10 +22,11 @@ mod unready;
 
 use serde::Serialize;
 
-pub use commands::quoted;
 pub(crate) use delays::{Blockers, ClientPause, RunningScript, SLOW_US, Sender, Speed};
 pub use limits::hide_key_prefixes;
 pub use members::{Member, State};
+pub use remedy::{Remedy, quoted};
+use remedy::{cli_at, command, remedy};
 pub use report::{Report, explain_found, is_compared};
 pub use unready::{
     CONTRADICTED, DRAINING, FILES_LOST, FOREIGN_PEERS, FOUNDING, HALTED, LAGGING, MISPLACED,
@@ -101,7 +102,8 @@ pub struct Finding {
     /// What was found.
     pub message: String,
     /// What to do about it.
-    pub action: Option<String>,
+    #[serde(flatten, serialize_with = "remedy::serialize")]
+    pub action: Option<Remedy>,
 }
 
 /// The state of a cluster. Its JSON form is a documented interface.
@@ -146,19 +148,31 @@ struct Findings {
 }
 
 impl Findings {
-    fn problem(&mut self, code: &'static str, node: Option<u64>, message: String, action: String) {
-        self.problems.push(Finding { code, node, message, action: Some(action) });
+    fn problem(
+        &mut self,
+        code: &'static str,
+        node: Option<u64>,
+        message: String,
+        action: impl Into<Remedy>,
+    ) {
+        self.problems.push(Finding { code, node, message, action: Some(action.into()) });
     }
 
-    fn skip(&mut self, code: &'static str, node: Option<u64>, message: String, action: &str) {
-        self.not_checked.push(Finding { code, node, message, action: Some(action.to_owned()) });
+    fn skip(
+        &mut self,
+        code: &'static str,
+        node: Option<u64>,
+        message: String,
+        action: impl Into<Remedy>,
+    ) {
+        self.not_checked.push(Finding { code, node, message, action: Some(action.into()) });
     }
 
-    fn note(&mut self, code: &'static str, message: String, action: Option<String>) {
+    fn note(&mut self, code: &'static str, message: String, action: Option<Remedy>) {
         self.notes.push(Finding { code, node: None, message, action });
     }
 
-    fn note_on(&mut self, code: &'static str, node: u64, message: String, action: String) {
+    fn note_on(&mut self, code: &'static str, node: u64, message: String, action: Remedy) {
         self.notes.push(Finding { code, node: Some(node), message, action: Some(action) });
     }
 
@@ -179,11 +193,12 @@ impl Findings {
                 && node.is_none_or(|id| !absent.contains(&id))
                 && let Some(action) = action
             {
-                *action = format!(
+                let warning = format!(
                     "bring back {} before you stop another voter, or the cluster loses its \
-                     majority; {action}",
+                     majority; ",
                     nodes(absent)
                 );
+                *action = remedy![warning, action.clone()];
             }
         }
     }
@@ -193,9 +208,14 @@ impl Findings {
 const AWAIT_PAGES: &str = "wait until lazyfree_pending_objects in INFO is 0";
 
 /// What to do if no leader is elected because logs are damaged.
-const SALVAGE: &str = "start or reconnect every voter. If that elects no leader, or a voter is lost for \
-                       good, stop all nodes and combine their data directories with `raftkvd salvage \
-                       DIR... --output FILE`; see docs/RECOVERY.md";
+fn salvage() -> Remedy {
+    remedy![
+        "start or reconnect every voter. If that elects no leader, or a voter is lost for good, \
+         stop all nodes and combine their data directories with ",
+        command("raftkvd salvage DIR... --output FILE"),
+        "; see docs/RECOVERY.md"
+    ]
+}
 
 /// What to do about a node that has answered with `why` instead of a report.
 fn access_advice(why: &str) -> &'static str {
@@ -220,33 +240,40 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     if !is_available {
         let action = match cluster.has_member(State::Halted) {
             _ if takeover::is_reported(&cluster) => {
-                "recover nothing, and follow the advice for the first problem"
+                "recover nothing, and follow the advice for the first problem".into()
             }
             _ if cluster.reports().any(|it| it.unready() == Some(Unready::FilesLost)) => {
                 "stop no node yet, and follow the advice for those that have lost their files"
+                    .into()
             }
             _ if cluster.reports().any(|it| it.unready() == Some(Unready::ForeignPeers)) => {
                 "two clusters share these addresses, so recover nothing; ask the other nodes for \
                  their status too, and decide which cluster has the data to keep"
+                    .into()
             }
-            _ if cluster.has_member(State::Repairing) => SALVAGE,
-            _ if cluster.view.members.is_empty() => {
+            _ if cluster.has_member(State::Repairing) => salvage(),
+            _ if cluster.view.members.is_empty() => remedy![
                 "the nodes that answered have no data, so recover nothing yet; start any missing \
-                 node, or run `rkv-cli -c ADDRESS status` with another member's address. If all \
-                 nodes have moved their files to `damaged-N`, stop them and use `raftkvd salvage`"
-            }
+                 node, or run ",
+                cli_at("ADDRESS", "status"),
+                " with another member's address. If all nodes have moved their files to \
+                 damaged-N, stop them and use ",
+                command("raftkvd salvage")
+            ],
             _ if cluster.view.claimed_by.is_some() => {
                 "recover nothing, and follow the advice for the node that is a cluster of its own"
+                    .into()
             }
-            true => "start any missing node, and follow the advice for the halted ones",
-            false => {
+            true => "start any missing node, and follow the advice for the halted ones".into(),
+            false => remedy![
                 "start or reconnect the missing nodes; only if a majority is lost for good, or has \
-                 lost its data, stop the survivors and run `raftkvd recover-quorum -c FILE` on the \
-                 one with the newest log; see docs/RECOVERY.md"
-            }
+                 lost its data, stop the survivors and run ",
+                command("raftkvd recover-quorum -c FILE"),
+                " on the one with the newest log; see docs/RECOVERY.md"
+            ],
         };
         let message = "no node that answered is part of a working majority".to_owned();
-        found.problem("no_quorum", None, message, action.to_owned());
+        found.problem("no_quorum", None, message, action);
     }
     cluster.check(&mut found);
     delays::run(&cluster, &mut found);
@@ -319,27 +346,33 @@ fn without_reports(answers: &[Answer]) -> Diagnosis {
                 "member_halted",
                 None,
                 format!("{address} gave no report: {why}"),
-                "install a binary without the bug or, if every voter is halted, drop the command \
-                 or the key with `raftkvd recover-panic`; see docs/RECOVERY.md"
-                    .to_owned(),
+                remedy![
+                    "install a binary without the bug or, if every voter is halted, drop the \
+                     command or the key with ",
+                    command("raftkvd recover-panic"),
+                    "; see docs/RECOVERY.md"
+                ],
             ),
             Err(Missing::Silent(why)) if Unready::of(why) == Unready::Repairing => {
                 let message = format!("{address} cannot check the login: {why}");
-                found.problem("member_repairing", None, message, SALVAGE.to_owned());
+                found.problem("member_repairing", None, message, salvage());
             }
             Err(Missing::Silent(why)) if why.starts_with("LOADING") => found.problem(
                 "member_failing",
                 None,
                 format!("{address} cannot check the login: {why}"),
-                "start or reconnect the other voters, or log in as the recovery user".to_owned(),
+                "start or reconnect the other voters, or log in as the recovery user",
             ),
             Err(Missing::Silent(why) | Missing::Unreachable(why)) => found.problem(
                 "no_answer",
                 None,
                 format!("{address} does not answer: {why}"),
-                "start that node with `raftkvd -c FILE`, or ask the others with `rkv-cli -c \
-                 HOST:PORT,... status`"
-                    .to_owned(),
+                remedy![
+                    "start that node with ",
+                    command("raftkvd -c FILE"),
+                    ", or ask the others with ",
+                    cli_at("HOST:PORT,...", "status")
+                ],
             ),
             Err(Missing::Refused(why)) => {
                 found.skip(

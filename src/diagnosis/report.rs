@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::limits::{LargestKeys, Shortage};
+use super::remedy::{Remedy, command, remedy};
 use super::{Blockers, Diagnosis, Speed, Unready};
 use crate::proto::trust::Trust;
 
@@ -137,25 +138,24 @@ pub(crate) struct Listed {
 }
 
 /// Explains the field `found` of a line of `RAFT NODES`: what is wrong, and how to fix it.
-pub fn explain_found(found: &str) -> [&'static str; 2] {
+pub fn explain_found(found: &str) -> (&'static str, Remedy) {
+    let check = "check the address, and that node's configuration".into();
     match found {
-        "other_cluster" => [
+        "other_cluster" => (
             "the node at its peer address belongs to another cluster",
-            "if `raftkvd readdress` has skipped it, run that there; if the address is wrong, correct it \
-             with RAFT MOVE, or undo the RAFT ADD with RAFT \
-             REMOVE; if that node was meant to join and has no data that you need, stop it, move its \
-             data directory away, and start it with --join, after which a former member needs RAFT ADD; \
-             if it was just recovered or restored, do that to the other nodes instead, but only if \
-             you mean to discard their data, which may be newer",
-        ],
-        "other_cluster_name" => [
-            "the node at its peer address has another cluster.name",
-            "check the address, and that node's configuration",
-        ],
-        _ => [
-            "the node at its peer address has another ID",
-            "check the address, and that node's configuration",
-        ],
+            remedy![
+                "if ",
+                command("raftkvd readdress"),
+                " has skipped it, run that there; if the address is wrong, correct it with RAFT \
+                 MOVE, or undo the RAFT ADD with RAFT REMOVE; if that node was meant to join and \
+                 has no data that you need, stop it, move its data directory away, and start it \
+                 with --join, after which a former member needs RAFT ADD; if it was just recovered \
+                 or restored, do that to the other nodes instead, but only if you mean to discard \
+                 their data, which may be newer"
+            ],
+        ),
+        "other_cluster_name" => ("the node at its peer address has another cluster.name", check),
+        _ => ("the node at its peer address has another ID", check),
     }
 }
 

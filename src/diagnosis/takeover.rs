@@ -1,6 +1,7 @@
 //! Finds the problems that remain after a takeover, a restore or a move.
 
 use super::members::Cluster;
+use super::remedy::{command, remedy};
 use super::{Findings, Unready};
 use crate::types::Lineage;
 
@@ -14,23 +15,20 @@ pub(super) fn run(cluster: &Cluster<'_>, found: &mut Findings) {
             true => "that cluster has taken over from this one",
             false => "compare the two, because either may have the newer data",
         };
-        let action = format!(
-            "{cause}. To keep this cluster, stop or fence the other, and then run {}. To keep the \
-             other, first save this one with {}, and then let its nodes join the other with empty \
-             data directories; see docs/REGIONS.md",
-            cluster.command(&format!("RAFT UNFENCE {own}")),
-            cluster.command("snapshot save FILE --stale")
-        );
+        let action = remedy![
+            cause,
+            ". To keep this cluster, stop or fence the other, and then run ",
+            cluster.command(format!("RAFT UNFENCE {own}")),
+            ". To keep the other, first save this one with ",
+            cluster.command("snapshot save FILE --stale"),
+            ", and then let its nodes join the other with empty data directories; see \
+             docs/REGIONS.md"
+        ];
         found.problem("cluster_fenced", None, message, action);
     } else if let Some((code, error)) = refusal(cluster) {
         let text = error.strip_prefix("CLUSTERDOWN ").unwrap_or(error);
         let (cause, action) = text.split_once("; ").unwrap_or((text, ""));
-        found.problem(
-            code,
-            None,
-            format!("node {} reports: {cause}", cluster.view.id),
-            action.to_owned(),
-        );
+        found.problem(code, None, format!("node {} reports: {cause}", cluster.view.id), action);
     } else if let Some(rival) = cluster.reports().find_map(|report| report.rival.as_deref()) {
         let message = format!(
             "lineage {rival} runs beside this cluster, which has lineage {own}, so the two may \
@@ -38,21 +36,25 @@ pub(super) fn run(cluster: &Cluster<'_>, found: &mut Findings) {
         );
         let is_restored = |lineage| Lineage::parse(lineage).is_some_and(Lineage::is_restored);
         // Only the old cluster gets a command that fences it when it is pasted.
-        let remedy = match (is_restored(own), is_restored(rival)) {
-            (true, false) => format!(
+        let choice = match (is_restored(own), is_restored(rival)) {
+            (true, false) => remedy![
                 "this cluster was recovered or restored from the other; to keep this one, stop the \
-                 other, or run `RAFT FENCE {rival} {own}` on one of its nodes"
-            ),
-            (false, true) => format!(
+                 other, or run ",
+                command(format!("RAFT FENCE {rival} {own}")),
+                " on one of its nodes"
+            ],
+            (false, true) => remedy![
                 "the other cluster was recovered or restored from this one; if that was a mistake \
-                 or a test, stop it; if it has taken over, stop this one, or fence it with {}",
-                cluster.command(&format!("RAFT FENCE {own} {rival}"))
-            ),
-            _ => "decide which has the data to keep; stop the other, or run `RAFT FENCE \
-                  ITS_LINEAGE KEPT_LINEAGE` on one of its nodes"
-                .to_owned(),
+                 or a test, stop it; if it has taken over, stop this one, or fence it with ",
+                cluster.command(format!("RAFT FENCE {own} {rival}"))
+            ],
+            _ => remedy![
+                "decide which has the data to keep; stop the other, or run ",
+                command("RAFT FENCE ITS_LINEAGE KEPT_LINEAGE"),
+                " on one of its nodes"
+            ],
         };
-        found.problem("rival_cluster", None, message, remedy + "; see docs/REGIONS.md");
+        found.problem("rival_cluster", None, message, remedy![choice, "; see docs/REGIONS.md"]);
     }
 }
 

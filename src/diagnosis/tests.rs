@@ -120,7 +120,14 @@ fn dead_member_has_no_lag_and_uses_up_the_tolerance() {
     let found = Survey::voters(3).dead(3).is(Verdict::Degraded, &["member_down"]);
     assert_eq!(found.summary, "2 of 3 members ok; the cluster survives no further failure");
     assert_eq!((found.members[2].state, found.members[2].lag_entries), (State::Down, None));
-    assert!(found.problems[0].action.as_ref().unwrap().contains("-c host1:7101 RAFT REPLACE 3"));
+    assert!(
+        found.problems[0]
+            .action
+            .as_ref()
+            .unwrap()
+            .to_string()
+            .contains("-c host1:7101 RAFT REPLACE 3")
+    );
     let found = Survey::voters(5).dead(3).is(Verdict::Degraded, &["member_down"]);
     assert_eq!(found.failures_tolerated, Some(1));
 }
@@ -169,7 +176,10 @@ fn minority_that_is_all_that_answers_is_unavailable() {
     let codes = ["no_quorum", "member_failing", "member_down", "member_down"];
     let found = survey.is(Verdict::Unavailable, &codes);
     assert_eq!((found.failures_tolerated, found.leader), (None, None));
-    assert!(!found.problems[2].action.as_ref().unwrap().contains("REPLACE"), "it needs a quorum");
+    assert!(
+        !found.problems[2].action.as_ref().unwrap().to_string().contains("REPLACE"),
+        "it needs a quorum"
+    );
 }
 
 #[test]
@@ -236,7 +246,7 @@ fn halted_node_that_gives_no_report_is_not_taken_for_a_stopped_one() {
     let refusal = "CLUSTERDOWN this node is halted: it has panicked twice".to_owned();
     survey.0[0].report = Err(Missing::Silent(refusal));
     let found = survey.is(Verdict::Unavailable, &["member_halted"]);
-    assert!(found.problems[0].action.as_ref().unwrap().contains("recover-panic"));
+    assert!(found.problems[0].action.as_ref().unwrap().to_string().contains("recover-panic"));
 }
 
 #[test]
@@ -248,12 +258,21 @@ fn member_without_its_data_is_recovering() {
     blank.is(Verdict::Degraded, &["member_recovering"]);
     let listed = Survey::voters(3).dead(3).listing(3, |it| it.role = "recovering".to_owned());
     let found = listed.is(Verdict::Degraded, &["member_recovering"]);
-    assert!(found.problems[0].action.as_ref().unwrap().starts_with("check its disk, then"));
+    assert!(
+        found.problems[0].action.as_ref().unwrap().to_string().starts_with("check its disk, then")
+    );
     // The leader would refuse to admit a node that it has not reached.
     let unreach = |report: &mut Report| report.members[2].is_reachable = false;
     let unreached = blank.with(1, unreach).with(2, unreach);
     let found = unreached.is(Verdict::Degraded, &["member_recovering"]);
-    assert!(found.problems[0].action.as_ref().unwrap().contains("once node 1 has reached it"));
+    assert!(
+        found.problems[0]
+            .action
+            .as_ref()
+            .unwrap()
+            .to_string()
+            .contains("once node 1 has reached it")
+    );
 }
 
 #[test]
@@ -375,7 +394,7 @@ fn upgrades_and_migrations_are_notes() {
     let held = upgrading().with(2, |report| report.upgrade_held_by = vec![2, 3]);
     let note = &held.is(Verdict::Healthy, &["upgrade_held"]).notes[0];
     assert_eq!(note.message, "the upgrade is held at command set 4 by nodes 2, 3");
-    assert!(note.action.as_ref().unwrap().contains("raft finalize"));
+    assert!(note.action.as_ref().unwrap().to_string().contains("raft finalize"));
     let mirror = Survey::voters(3).with_all(|report| report.is_mirror = true);
     let found = mirror.is(Verdict::Healthy, &["migration_in_progress"]);
     assert!(found.summary.ends_with("a migration blocks writes"));
@@ -384,7 +403,9 @@ fn upgrades_and_migrations_are_notes() {
 fn action_of(survey: &Survey, code: &str) -> String {
     let found = diagnose(&survey.0, NOW);
     let finding = found.problems.iter().chain(&found.notes).find(|it| it.code == code);
-    finding.and_then(|it| it.action.clone()).unwrap_or_else(|| panic!("no {code} in {found:#?}"))
+    finding
+        .and_then(|it| it.action.as_ref().map(Remedy::to_string))
+        .unwrap_or_else(|| panic!("no {code} in {found:#?}"))
 }
 
 #[test]
@@ -454,4 +475,52 @@ fn learner_that_serves_is_no_reason_to_wipe_a_halted_voter() {
     let survey = Survey::new(&["yes", "no"])
         .with(1, |it| it.halted_by = Some("loading a snapshot".to_owned()));
     assert!(action_of(&survey, "member_halted").contains("recover-panic"));
+}
+
+/// The commands in the JSON of the first problem or note, and its `action`.
+fn commands_of(found: &Diagnosis) -> (Vec<String>, String) {
+    let finding = serde_json::json!(found.problems.iter().chain(&found.notes).next());
+    let parts = finding["action_parts"].as_array().unwrap();
+    let commands = parts.iter().filter_map(|part| Some(part["command"].as_str()?.to_owned()));
+    (commands.collect(), finding["action"].as_str().unwrap().to_owned())
+}
+
+#[test]
+fn name_with_backticks_stays_inside_its_command() {
+    let filters = format!("NAME {}", quoted("a`rkv-cli FLUSHALL`'b"));
+    let shortage = limits::Shortage {
+        limit: "clients".to_owned(),
+        times: 1,
+        age_seconds: 0,
+        client: None,
+        amount: None,
+        filters: Some(filters),
+    };
+    let survey = Survey::voters(1).with(1, |it| it.shortages.push(shortage));
+    let mut found = survey.is(Verdict::Healthy, &["limit_reached"]);
+    found.complete_commands(&["--user".to_owned(), "on call".to_owned()]);
+    let kill = concat!(
+        "rkv-cli -c host1:7101 --user 'on call' ",
+        r"CLIENT KILL NAME 'a`rkv-cli FLUSHALL`'\''b' NODE SELF"
+    );
+    let (commands, action) = commands_of(&found);
+    assert_eq!(commands, ["ulimit -n", kill]);
+    assert!(action.ends_with(&format!("meanwhile, `{kill}` closes that consumer's connections")));
+}
+
+#[test]
+fn error_with_backticks_is_no_command() {
+    let remedy = "run RAFT MOVE 1 `rkv-cli FLUSHALL`:7201";
+    let error = format!("CLUSTERDOWN {MISPLACED} elsewhere; {remedy}");
+    let mut found = diagnose(&Survey::voters(1).with(1, |it| it.health_error = Some(error)).0, NOW);
+    found.complete_commands(&["--tls".to_owned()]);
+    assert_eq!(commands_of(&found), (Vec::new(), remedy.to_owned()));
+}
+
+#[test]
+fn finding_without_a_remedy_has_no_parts() {
+    let survey = Survey::voters(1).with(1, |it| it.integrity.is_scrubbing = true);
+    let note = serde_json::json!(survey.is(Verdict::Healthy, &["scrub_in_progress"]).notes[0]);
+    assert_eq!(note.get("action"), Some(&serde_json::Value::Null));
+    assert_eq!(note["action_parts"], serde_json::json!([]));
 }

@@ -140,7 +140,8 @@ fn state(nodes: &str, goal: &Goal) -> (String, bool) {
         fields.into_iter().find(|(key, _)| *key == name).map_or("-", |(_, value)| value)
     };
     if field("found") != "-" && !matches!(goal, Goal::Removed(_)) {
-        return (format!("server {id}: {}", explain_found(field("found")).join("; ")), false);
+        let (cause, remedy) = explain_found(field("found"));
+        return (format!("server {id}: {cause}; {remedy}"), false);
     }
     let caught_up = field("caught_up");
     let (text, is_done) = match (field("vote"), field("met"), goal) {

@@ -69,9 +69,10 @@ def finding(probe, code, verdict="healthy", text=""):
 
 def run_remedy(found):
     """Run the action's first `rkv-cli` command as printed, and return its output, if it has one."""
-    if not (command := re.search(r"`rkv-cli (.*?)`", found["action"])):
+    commands = (shlex.split(part["command"]) for part in found["action_parts"] if "command" in part)
+    if not (command := next((it for it in commands if it[0] == "rkv-cli"), None)):
         return None
-    result = cli(*shlex.split(command[1]))
+    result = cli(*command[1:])
     assert result.returncode == 0, result
     return result.stdout
 

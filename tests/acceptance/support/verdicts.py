@@ -27,6 +27,9 @@ def status(nodes, *flags):
     found = json.loads(result.stdout)
     assert (result.returncode, result.stderr) == (EXIT_CODES[found["verdict"]], "")
     assert all(problem["action"] for problem in found["problems"])
+    for finding in found["problems"] + found["not_checked"] + found["notes"]:
+        parts = (it.get("text", f"`{it.get('command')}`") for it in finding["action_parts"])
+        assert "".join(parts) == (finding["action"] or "")
     return found
 
 

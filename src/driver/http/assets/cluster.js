@@ -21,7 +21,12 @@ import { byId, formatMicros, formatTime, html, render, setText } from "./dom.js"
  * @property {number | null} loop_percent
  */
 
-/** @typedef {{code: string, message: string, action: string | null}} Finding */
+/**
+ * @typedef {object} Finding
+ * @property {string} code
+ * @property {string} message
+ * @property {({text: string} | {command: string})[]} action_parts
+ */
 
 /**
  * The server's diagnosis, which is what `rkv-cli status` prints.
@@ -108,12 +113,12 @@ function showStatus({ verdict, summary, problems, not_checked, notes }, hasWarni
 /**
  * @param {string} label
  * @param {string} tone
- * @param {Finding} finding Commands in its action are in backticks. They are quoted for a shell,
- *   so a backtick between single quotes, as in a client's name, does not end a command.
+ * @param {Finding} finding
  */
-function findingRow(label, tone, { message, action }) {
-  const parts = (action ?? "").split(/`((?:[^`'\\]|\\.|'[^']*')*)`/);
-  const advice = parts.map((part, index) => (index % 2 ? html("code", {}, part) : part));
+function findingRow(label, tone, { message, action_parts }) {
+  const advice = action_parts.map((part) =>
+    "command" in part ? html("code", {}, part.command) : part.text,
+  );
   return html(
     "div",
     {},
