@@ -240,6 +240,8 @@ pub const DISCARD_BYTES: usize = 8 * 1024 * 1024;
 /// Deleted or replaced values of at least this size are freed lazily too: one command can delete
 /// thousands, and freeing 8 MiB takes half a millisecond.
 pub const LAZY_FREE_VALUE_BYTES: usize = 4 * 1024;
+/// A string of this size passes its memory to another key, as in `RENAME`, instead of being copied.
+pub(crate) const MOVED_VALUE_BYTES: usize = 16 * 1024;
 /// The bytes of such values waiting to be freed. At the limit, applying entries pauses.
 pub const LAZY_FREE_QUEUE_BYTES: usize = 256 * 1024 * 1024;
 

@@ -227,6 +227,14 @@ impl Records {
         self.slab.take_value(handle)
     }
 
+    /// Replaces a record's value with a large one, without copying that.
+    pub(in crate::kv) fn give_value(&mut self, handle: Handle, value: Vec<u8>) {
+        let RecordRef { key, revision, deadline, .. } = self.at(handle);
+        let (key, record) = (key.into(), Record { value, revision, deadline });
+        let moved = self.slab.put_standalone(key, record);
+        self.move_from(handle, Some(moved));
+    }
+
     /// Removes and returns a record.
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) -> Option<Record> {
         self.unlink(key).map(|handle| self.take(handle))

@@ -115,10 +115,15 @@ impl Slab {
             packed::write(self.slot_mut(page, slot), &record);
             return handle;
         }
-        self.holes.note_allocated(record.key.len());
-        self.holes.note_allocated(record.value.len());
-        self.large.resize(record.key, 0, record.value.len());
-        self.add_standalone(Standalone { key: record.key.into(), record: record.to_record() })
+        self.put_standalone(record.key.into(), record.to_record())
+    }
+
+    /// Stores a record in the memory that its value already has.
+    pub(super) fn put_standalone(&mut self, key: Box<[u8]>, record: Record) -> Handle {
+        self.holes.note_allocated(key.len());
+        self.holes.note_allocated(record.value.capacity());
+        self.large.resize(&key, 0, record.value.len());
+        self.add_standalone(Standalone { key, record })
     }
 
     /// The key of a record.

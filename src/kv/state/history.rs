@@ -289,9 +289,11 @@ impl History {
 
     /// Whether a key's value of this size is copied.
     #[inline]
-    pub(in crate::kv) fn would_keep(&self, bytes: usize) -> bool {
-        self.has_space_for(bytes)
-            && (bytes <= scaled(limits::LARGE_REPLY_BYTES) || self.large.are_watched)
+    pub(in crate::kv) fn would_keep(&self, key: &[u8], bytes: usize) -> bool {
+        match bytes > scaled(limits::LARGE_REPLY_BYTES) {
+            true => self.large.are_watched && self.has_space_for(bytes),
+            false => self.has_space_for(HEADER_BYTES + key.len() + bytes),
+        }
     }
 
     /// Whether a change of this size is recorded. It is not if there are no subscribers, and the

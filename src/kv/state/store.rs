@@ -7,6 +7,7 @@ mod cache;
 mod compaction;
 mod contents;
 mod field_expiry;
+mod moves;
 mod pages;
 mod random;
 mod recount;
@@ -724,7 +725,7 @@ impl Store {
             && self.records.patch(handle, offset, patch, next)
         {
             // The undo log and the history can each take a copy of the whole value.
-            let is_copied = self.undo.is_some() || self.history.would_keep(length);
+            let is_copied = self.undo.is_some() || self.history.would_keep(name, length);
             let is_whole = is_copied || !self.command_set.has_unbounded_transactions();
             self.work.touch(if is_whole { length } else { length - length_before + patch.len() });
             self.revision = next;

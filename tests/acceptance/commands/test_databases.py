@@ -124,6 +124,16 @@ def test_swapdb_exchanges_values_ttls_and_leases(trio, first, second):
     assert dump(trio[0]) == {key: value for key, value in swapped.items() if key[0] != first}
 
 
+def test_swapdb_merges_interleaved_keys_of_any_size(trio):
+    for database, step in [(0, 2), (1, 3)]:
+        client = select(trio[1], database)
+        for n in range(0, 300, step):
+            client.call("SET", f"key:{n:03}", f"{database}:{n}" * (9000 if n % 7 == 0 else 1))
+    swapped = {(1 - db, key): value for (db, key), value in dump(trio[1]).items()}
+    assert trio[1].call("SWAPDB", 0, 1) == "OK"
+    assert dump(trio[2]) == swapped
+
+
 def test_swapdb_of_many_keys_is_atomic(trio):
     trio[1].fill(20_000, b"v")
     reader = select(trio[2], 1)

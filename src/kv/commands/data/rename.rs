@@ -69,7 +69,7 @@ fn duplicate(store: &mut Store, from: &[u8], to: &[u8]) -> bool {
         return false;
     };
     let (value, deadline) = (item.value.to_vec(), item.deadline);
-    store.set(to, &value, deadline);
+    store.set_owned(to, value, deadline);
     true
 }
 
@@ -79,7 +79,8 @@ fn carry_over(store: &mut Store, from: &[u8], to: &[u8]) -> Outcome<()> {
     if store.root(from).is_some() {
         relocate(store, from, (store.scope(), to), "rename_to");
     } else {
-        duplicate(store, from, to);
+        let (value, deadline) = store.take_string(from).expect("the key exists");
+        store.set_owned(to, value, deadline);
         store.delete(from);
     }
     if let Some(lease) = lease {
@@ -176,8 +177,8 @@ fn copy(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 
 /// Moves an existing value of any type, without its lease. A collection keeps its pages.
 fn relocate(store: &mut Store, from: &[u8], (scope, to): (Scope, &[u8]), event: &str) {
-    let (item, root) = (store.get(from).expect("the key exists"), store.root(from).map(Vec::from));
-    let (value, deadline) = (item.value.to_vec(), item.deadline);
+    let root = store.root(from).map(Vec::from);
+    let (value, deadline) = store.take_string(from).expect("the key exists");
     store.delete(from);
     let outer = store.enter(scope);
     if let Some(root) = root {
@@ -185,7 +186,7 @@ fn relocate(store: &mut Store, from: &[u8], (scope, to): (Scope, &[u8]), event: 
         store.set_root(to, &root, Some(deadline));
         store.log_event(to, GENERIC_EVENT, event);
     } else {
-        store.set(to, &value, deadline);
+        store.set_owned(to, value, deadline);
     }
     store.enter(outer);
 }
@@ -271,7 +272,7 @@ fn copy_any(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         store.set_root(to, &root, Some(deadline));
         store.log_event(to, GENERIC_EVENT, "copy_to");
     } else {
-        store.set(to, &value, deadline);
+        store.set_owned(to, value, deadline);
     }
     store.enter(outer);
     attach_in(store, scope, to, lease);

@@ -13,6 +13,10 @@ use crate::types::{ClusterTime, LeaseId};
 
 pub(crate) const CODE: u16 = 119;
 
+/// Finding a key's place in both databases costs about as much as moving it, so one search lists
+/// several keys.
+const KEYS_PER_SEARCH: usize = 32;
+
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("swapdb", 3, Write(CODE, SET_3, swap))
     .marked(Trait::Audited)
     .check(|args| parse(args).map(drop))
@@ -53,15 +57,27 @@ fn swap(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         return Ok(Reply::OK);
     }
     loop {
-        let (store, NextKey(next)) = (call.executor.store_mut(), call.job.state());
-        let first = |scope| store.within(scope, || Some(store.walk_from(next).next()?.0));
-        let Some(key) = scopes.into_iter().filter_map(first).min().map(Vec::from) else { break };
-        swap_key(store, scopes, &key);
-        *next = key;
-        next.push(0);
-        ensure(!call.is_spent(), Stop::Pause)?;
+        let keys = next_keys(call.executor.store(), scopes, &call.job.state::<NextKey>().0);
+        if keys.is_empty() {
+            return Ok(Reply::OK);
+        }
+        for (mut key, is_in) in keys {
+            swap_key(call.store_mut(), scopes, &key, is_in);
+            key.push(0);
+            *call.job.state() = NextKey(key);
+            ensure(!call.is_spent(), Stop::Pause)?;
+        }
     }
-    Ok(Reply::OK)
+}
+
+/// The first keys from `start` on that either database has, each with whether they have it.
+fn next_keys(store: &Store, scopes: [Scope; 2], start: &[u8]) -> Vec<(Vec<u8>, [bool; 2])> {
+    let mut walks = scopes.map(|scope| store.within(scope, || store.walk_from(start)).peekable());
+    let merged = std::iter::from_fn(|| {
+        let key = walks.iter_mut().filter_map(|walk| Some(walk.peek()?.0)).min()?;
+        Some((key.to_vec(), walks.each_mut().map(|walk| walk.next_if(|it| it.0 == key).is_some())))
+    });
+    merged.take(KEYS_PER_SEARCH).collect()
 }
 
 /// A string or a collection's root, with the metadata that moves with it.
@@ -72,39 +88,47 @@ struct Stored {
     lease: Option<LeaseId>,
 }
 
-fn read(store: &Store, key: &[u8]) -> Option<Stored> {
-    let (item, root) = (store.get(key)?, store.root(key));
+/// The caller must overwrite or delete the key.
+fn take(store: &mut Store, key: &[u8]) -> Option<Stored> {
+    let (value, deadline) = store.take_string(key)?;
+    let root = store.root(key).map(Vec::from);
     Some(Stored {
-        value: root.unwrap_or(item.value).to_vec(),
         is_root: root.is_some(),
-        deadline: item.deadline,
+        value: root.unwrap_or(value),
+        deadline,
         lease: store.leases().of_key(&store.locate(key)),
     })
 }
 
-fn write(store: &mut Store, key: &[u8], stored: Option<&Stored>) {
+/// Returns the root, if it has written one.
+fn write(store: &mut Store, key: &[u8], stored: Option<Stored>) -> Option<Vec<u8>> {
     let Some(Stored { value, is_root, deadline, lease }) = stored else {
         store.delete(key);
-        return;
+        return None;
     };
-    if *is_root {
-        store.set_root(key, value, Some(*deadline));
+    let root = if is_root {
+        store.set_root(key, &value, Some(deadline));
         store.log_event(key, GENERIC_EVENT, "");
+        Some(value)
     } else {
-        store.set(key, value, *deadline);
-    }
+        store.set_owned(key, value, deadline);
+        None
+    };
     lease.inspect(|lease| store.attach(key, *lease));
+    root
 }
 
-fn swap_key(store: &mut Store, scopes: [Scope; 2], key: &[u8]) {
-    let values = scopes.map(|scope| store.within(scope, || read(store, key)));
-    for (scope, value) in scopes.into_iter().zip(values.iter().rev()) {
-        let outer = store.enter(scope);
-        write(store, key, value.as_ref());
-        store.enter(outer);
-    }
+fn swap_key(store: &mut Store, scopes: [Scope; 2], key: &[u8], is_in: [bool; 2]) {
+    let outer = store.scope();
+    let mut values = [0, 1].map(|side| {
+        store.enter(scopes[side]);
+        is_in[side].then(|| take(store, key)).flatten()
+    });
+    let roots = [0, 1].map(|side| {
+        store.enter(scopes[side]);
+        write(store, key, values[1 - side].take())
+    });
+    store.enter(outer);
     // Replacing a root discarded its pages, which now belong to the other key.
-    for stored in values.iter().flatten().filter(|stored| stored.is_root) {
-        store.keep_pages(&stored.value);
-    }
+    roots.iter().rev().flatten().for_each(|root| store.keep_pages(root));
 }

@@ -194,6 +194,6 @@ mod tests {
         history.retain_large(false);
         fill(&mut history);
         assert_eq!(contents(&history).0, [true, false, false, false]);
-        assert!(!history.would_keep(LARGE));
+        assert!(!history.would_keep(b"result", LARGE));
     }
 }
