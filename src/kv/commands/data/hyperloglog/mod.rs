@@ -1,5 +1,6 @@
 //! PFADD, PFCOUNT and PFMERGE. A HyperLogLog is a string in Redis's format.
 
+mod estimates;
 mod sketch;
 
 use sketch::Sketch;
@@ -97,6 +98,13 @@ fn unite(call: &mut Call<'_>, keys: ArgSlice<'_>) -> Outcome<usize> {
 
 fn count(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
+    if let [key] = *args
+        && let Some(item) = call.store().get_part(key)
+        && item.value.len() == sketch::DENSE_VALUE_BYTES
+    {
+        call.store().work().add(item.value.len());
+        return Ok(Reply::Integer(estimates::of_dense(item.value, item.revision)?));
+    }
     unite(call, args)?;
     Ok(Reply::Integer(call.job.state::<Sketch>().estimate()))
 }

@@ -28,6 +28,7 @@ const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
 const STALE_ESTIMATE: u64 = 1 << 63;
 pub const DENSE_BYTES: usize = REGISTERS * REGISTER_BITS / 8;
+pub const DENSE_VALUE_BYTES: usize = HEADER_BYTES + DENSE_BYTES;
 /// Redis's default `hll-sparse-max-bytes`, which includes the header.
 const SPARSE_MAX_BYTES: usize = 3000;
 
@@ -169,13 +170,32 @@ impl Sketch {
         }
     }
 
+    /// For each value, the number of registers that have it.
+    fn histogram(&self) -> [u32; 1 << REGISTER_BITS] {
+        // Adjacent registers are often equal. With a table for each of four, an increment need not
+        // wait for the previous one.
+        let mut tables = [[0; 1 << REGISTER_BITS]; 4];
+        match self {
+            Sketch::Sparse(registers) => {
+                tables[0][0] = (REGISTERS - registers.len()) as u32;
+                registers.iter().for_each(|(_, value)| tables[0][usize::from(*value)] += 1);
+                return tables[0];
+            }
+            Sketch::Dense(body) => {
+                for bytes in body.as_chunks().0 {
+                    for (table, value) in tables.iter_mut().zip(unpack(*bytes)) {
+                        table[usize::from(value)] += 1;
+                    }
+                }
+            }
+        }
+        std::array::from_fn(|value| tables.iter().map(|table| table[value]).sum())
+    }
+
     /// The improved estimator of Otmar Ertl, *New cardinality estimation algorithms for HyperLogLog
     /// sketches* (2017). IEEE 754 defines all its operations exactly, so every node gets the same.
     pub fn estimate(&self) -> i64 {
-        let mut histogram = [0u32; 1 << REGISTER_BITS];
-        self.visit(|_, value| histogram[usize::from(value)] += 1);
-        histogram[0] = REGISTERS as u32 - histogram.iter().sum::<u32>();
-        let (m, histogram) = (REGISTERS as f64, histogram.map(f64::from));
+        let (m, histogram) = (REGISTERS as f64, self.histogram().map(f64::from));
         let saturated = m * tau((m - histogram[RANK_BITS + 1]) / m);
         let sum =
             histogram[1..=RANK_BITS].iter().rfold(saturated, |sum, count| (sum + count) / 2.0);
@@ -293,6 +313,17 @@ mod tests {
             }
             let before = registers(&sketch);
             prop_assert_eq!(registers(&Sketch::decode(&sketch.encode()).unwrap()), before);
+        }
+
+        #[test]
+        fn both_encodings_have_the_same_histogram(
+            raised in prop::collection::vec((0..REGISTERS, 1..52u8), 0..400),
+        ) {
+            let mut sketch = Sketch::default();
+            raised.into_iter().for_each(|(index, value)| _ = sketch.raise(index, value));
+            let sparse = sketch.histogram();
+            sketch.make_dense();
+            prop_assert_eq!(sketch.histogram(), sparse);
         }
 
         #[test]
