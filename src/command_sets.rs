@@ -185,4 +185,6 @@ since! {
     frees_idle_replies,
     /// Cached replies and TTLs do not use up the reserve for locks.
     guards_lock_reserve,
+    /// `RANDOMKEY` guesses a branch of the keys before it lists them all.
+    guesses_random_branches,
 }

@@ -8,6 +8,9 @@ use crate::limits;
 /// The most branch points that [`Store::random_key`] descends before it takes the first key.
 const RANDOM_KEY_STEPS: usize = 64;
 
+/// Each guess takes one search, and listing the branches takes one for each of them.
+const GUESSES: usize = 3;
+
 impl Store {
     /// Picks a live key. Any key can be picked, but not uniformly: the search treats the keys as a
     /// trie and takes each branch with equal probability, whatever its size. If very many expired
@@ -23,7 +26,9 @@ impl Store {
             }
             prefix.clear();
             prefix.extend_from_slice(&last[..common]);
-            key = self.random_branch(&prefix, key, last, &draw);
+            key = self
+                .guess_branch(&prefix, key, last, &draw)
+                .unwrap_or_else(|| self.random_branch(&prefix, key, last, &draw));
             match key.get(common) {
                 Some(byte) => prefix.push(*byte),
                 None => break,
@@ -34,6 +39,24 @@ impl Store {
         let first_live = |start| self.walk_from(start).take(limit).find(|(_, item)| item.is_some());
         let found = first_live(key).or_else(|| first_live(b"")).map(|(key, _)| key);
         found.or_else(|| (self.count_in(self.scope().database).0 > limit).then_some(key))
+    }
+
+    /// Like [`Store::random_branch`], but it tries a few random bytes and may find no branch. That is
+    /// faster for digits and letters, and gives each branch the same chance too.
+    fn guess_branch(
+        &self,
+        prefix: &[u8],
+        first: &[u8],
+        last: &[u8],
+        draw: impl Fn() -> u64,
+    ) -> Option<&[u8]> {
+        let lowest =
+            *first.get(prefix.len()).filter(|_| self.command_set.guesses_random_branches())?;
+        let choices = u64::from(last[prefix.len()] - lowest) + 1;
+        (0..GUESSES).find_map(|_| {
+            let start = [prefix, &[lowest + (draw() % choices) as u8]].concat();
+            self.first_from(&start).filter(|key| key.starts_with(&start))
+        })
     }
 
     /// Picks a random branch after `prefix` (a next byte, or the end of the key) and returns its
@@ -80,5 +103,30 @@ impl Store {
             .iter_down_from(self.upper_bound(&end).as_deref())
             .next()
             .and_then(|record| self.name_of(record.key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::kv::rng::Rng;
+    use crate::types::CommandSet;
+
+    #[test]
+    fn guesses_give_each_branch_the_same_chance() {
+        let (mut store, rng) = (Store::new(), Rng::new(1));
+        store.raise(CommandSet::NEWEST);
+        let keys: [&[u8]; 5] = [b"k\0", b"k1", b"k2", b"ka", b"k\xff"];
+        for keys in [&keys[..], &keys[1..3], &[&b"k"[..], b"k1"]] {
+            store.clear();
+            keys.iter().for_each(|key| _ = store.set(key, b"", None));
+            let mut picks = BTreeMap::<_, usize>::new();
+            for _ in 0..1000 * keys.len() {
+                *picks.entry(store.random_key(|| rng.draw()).unwrap()).or_default() += 1;
+            }
+            assert!(picks.values().all(|count| (850..1150).contains(count)), "{picks:?}");
+        }
     }
 }
