@@ -66,6 +66,17 @@ static inline void raftkv_merge_freed(void) {
   if ((char *)(ms) - (char *)__builtin_frame_address(0) > 1024 * 1024) \
     luaL_error((ms)->L, "pattern too complex")
 
+/* Defined in hash.rs. */
+unsigned raftkv_hash_long(const char *text, size_t bytes);
+
+/* A short string has Lua's own hash, so that `pairs` visits the usual keys in Redis's order. */
+static inline unsigned raftkv_hash(const char *text, size_t bytes) {
+  if (bytes > 64) return raftkv_hash_long(text, bytes);
+  unsigned hash = bytes;
+  while (bytes > 0) hash ^= (hash << 5) + (hash >> 2) + (unsigned char)text[--bytes];
+  return hash;
+}
+
 /* The functions below replace those of the C library, which cannot pause. */
 
 static inline void raftkv_memcpy(void *to, const char *from, size_t bytes) {
@@ -133,6 +144,11 @@ static inline const char *raftkv_skip_spaces(const char *text) {
 double raftkv_parse_number(const char *text, size_t bytes, size_t *used);
 
 static inline double raftkv_strtod(const char *text, char **end) {
+  /* Most numbers are small integers, and a double holds 15 digits exactly. */
+  const char *at = text;
+  long integer = 0;
+  while (at - text < 15 && *at >= '0' && *at <= '9') integer = 10 * integer + (*at++ - '0');
+  if (*at == '\0') return *end = (char *)at, integer;
   if (RAFTKV_IS_SHORT(text)) return strtod(text, end);
   const char *start = raftkv_skip_spaces(text);
   size_t bytes = 0, used;

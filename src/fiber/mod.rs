@@ -4,6 +4,7 @@
 //! because its own coroutines cannot yield across `pcall`, a C function or the collector.
 #![allow(unsafe_code)]
 
+mod hash;
 pub mod native;
 pub mod number;
 

@@ -191,6 +191,12 @@ impl Table {
     /// Finds the command that a client asks for, and checks its arguments.
     pub fn resolve(&self, args: Args<'_>) -> Result<&'static Spec, CommandError> {
         let spec = self.named(args)?;
+        self.check_named(spec, args).map(|()| spec)
+    }
+
+    /// The checks of [`Table::resolve`], for the command that [`Table::named`] has found.
+    #[inline(always)]
+    pub fn check_named(&self, spec: &Spec, args: Args<'_>) -> Result<(), CommandError> {
         if args.len() > limits::LOCAL_COMMAND_ARGS && (!spec.is_data() || args.len() > limits::ARGS)
         {
             return Err(CommandError::TooManyArguments(args.len()));
@@ -202,7 +208,7 @@ impl Table {
         if is_too_long(args.encoded()) && spec.keys.of(args).any(is_too_long) {
             return Err(CommandError::KeyTooLong);
         }
-        self.check(spec, args).map(|()| spec)
+        self.check(spec, args)
     }
 
     /// Runs the command's own argument check, and those checks that need to look up other commands.

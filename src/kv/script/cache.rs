@@ -10,6 +10,9 @@ use crate::limits;
 
 pub static SHA1: &ring::digest::Algorithm = &ring::digest::SHA1_FOR_LEGACY_USE_ONLY;
 
+/// The length of a digest, which is in hexadecimal.
+pub const DIGEST_BYTES: usize = 40;
+
 const CACHED_SCRIPTS: usize = 2048;
 const CACHED_BYTES: usize = 16 * 1024 * 1024;
 

@@ -11,7 +11,6 @@ use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
 use crate::limits::{self, scaled};
-use crate::proto::reply::escape_echo;
 
 pub const EVAL: u16 = 110;
 
@@ -183,7 +182,10 @@ fn run(call: &mut Call<'_>, args: Args<'_>, named: Named) -> Outcome {
 impl Invocation for Eval<'_> {
     fn digest(&self) -> String {
         match self.is_by_digest {
-            true => escape_echo(self.name, 41).to_ascii_lowercase(),
+            true => {
+                let name = Some(self.name).filter(|name| name.len() == cache::DIGEST_BYTES);
+                name.and_then(|name| str::from_utf8(name).ok()).unwrap_or("").to_ascii_lowercase()
+            }
             false => cache::digest(self.name),
         }
     }

@@ -304,7 +304,7 @@ impl Host {
         let command = executor
             .table
             .named(args)
-            .or(Err(error("ERR Unknown Redis command called from script")))?;
+            .map_err(|_| error("ERR Unknown Redis command called from script"))?;
         if !command.takes(args.len()) {
             return Err(error("ERR Wrong number of args calling Redis command from script"));
         }
@@ -316,7 +316,7 @@ impl Host {
             check_sizes(executor.store(), command, args)
                 .map_err(|text| Reply::Error(text.into()))?;
         }
-        executor.table.resolve(args).map_err(|invalid| invalid.reply())?;
+        executor.table.check_named(command, args).map_err(|invalid| invalid.reply())?;
         let (needed, in_force) = (command.version, executor.store().command_set());
         if needed > in_force {
             return Err(CommandError::NotYet { name: command.name, needed, in_force }.reply());

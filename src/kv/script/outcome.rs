@@ -90,6 +90,8 @@ pub(super) fn push_write(writes: &mut Vec<u8>, scope: Scope, code: u16, args: Ar
 
 /// The part of a write that precedes its encoded arguments.
 pub(super) fn push_write_head(writes: &mut Vec<u8>, scope: Scope, code: u16, args: Args<'_>) {
+    // Most writes fit, so that the first of a script takes one allocation instead of several.
+    writes.reserve(256);
     varint::push(writes, 7 + args.encoded().len());
     writes.push(scope.to_byte());
     writes.extend(code.to_le_bytes());

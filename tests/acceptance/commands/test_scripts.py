@@ -22,6 +22,23 @@ INCR = "return redis.call('INCR', KEYS[1])"
 CALL = "return redis.call(unpack(ARGV))"
 
 
+def test_digits_are_parsed_exactly_at_any_length(node):
+    script = "local n = tonumber(ARGV[1]) return n and string.format('%.0f', n)"
+    for text in ["0", "007", "12 ", "12e2", *("9" * digits for digits in range(13, 21))]:
+        assert node.call("EVAL", script, 0, text) == b"%.0f" % float(text)
+    assert node.call("EVAL", script, 0, "0x10") == b"16"
+    assert [node.call("EVAL", script, 0, text) for text in ["", "12a"]] == [None, None]
+
+
+@pytest.mark.parametrize("length", [64, 65, 64 * KIB, 64 * KIB + 1, 200 * KIB])
+def test_long_strings_are_equal_only_if_all_their_bytes_are(node, length):
+    script = """
+        local start = string.rep('a', #ARGV[1] - 1)
+        local seen = {[ARGV[1]] = 1}
+        return {seen[start .. 'a'], seen[start .. 'b'] or 0, seen['b' .. start] or 0, ARGV[1]}"""
+    assert node.call("EVAL", script, 0, "a" * length) == [1, 0, 0, b"a" * length]
+
+
 def test_exactly_once_through_a_leader_kill(new_cluster):
     cluster = new_cluster(3, LONG_REQUESTS).start()
     gateway = cluster.leader_first()[1]

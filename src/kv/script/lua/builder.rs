@@ -135,7 +135,7 @@ impl Builder<'_> {
                 builder.push_number(number());
                 Ok(())
             })?,
-            b':' => self.push_number(number()),
+            b':' => self.push_number(parse_integer(text).map_or_else(number, |it| it as f64)),
             b'#' => self.push_boolean(text == b"t"),
             b'$' | b'=' => match (marker, rest.split_off(..size() + 2)) {
                 (b'=', Some([_, _, _, b':', bytes @ .., _, _])) | (_, Some([bytes @ .., _, _])) => {

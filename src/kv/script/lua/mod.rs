@@ -194,6 +194,7 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
         "clock",
         lua.create_function(|_, ()| Ok(Shared::current().time.get().as_secs_f64()))?,
     )?;
+    native.set("digest", lua.create_function(|_, ()| Ok(Shared::current().digest.take()))?)?;
     native.set("null", Value::NULL)?;
     native.set("flags", lua.create_table_from(shebang::FLAGS.map(|name| (name, true)))?)?;
     native.set("name_bytes", shebang::NAME_BYTES)?;
@@ -302,13 +303,13 @@ impl Interpreter {
         }
         let shared = Shared::current();
         shared.arguments.set(arguments);
-        let name =
-            self.lua.create_string(job.callee.as_deref().unwrap_or(job.digest.as_bytes()))?;
+        shared.digest.set(std::mem::take(&mut job.digest));
+        let callee = job.callee.as_ref().map(|name| self.lua.create_string(name)).transpose()?;
         self.lua.set_memory_limit(shared.heap_limit.get())?;
-        let result: Value = match &job.callee {
+        let result: Value = match callee {
             _ if job.is_loading => function.call(())?,
-            Some(_) => self.sandbox.run_function.call((function, name))?,
-            None => self.sandbox.run_script.call((function, name))?,
+            Some(name) => self.sandbox.run_function.call((function, name))?,
+            None => self.sandbox.run_script.call(function)?,
         };
         self.lua.set_memory_limit(0)?;
         if job.is_loading {

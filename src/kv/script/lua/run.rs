@@ -41,6 +41,8 @@ pub(super) struct Shared {
     pub ticks: Cell<u32>,
     /// The number of keys, the number of all arguments, and their encoding, until Lua takes them.
     pub arguments: Cell<(usize, u32, Vec<u8>)>,
+    /// The script's digest, for the text of an error.
+    pub digest: Cell<String>,
     /// For `os.clock`.
     pub time: Cell<Duration>,
     /// The limit on what this script allocates.

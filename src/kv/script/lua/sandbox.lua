@@ -1,7 +1,7 @@
 -- Builds the read-only globals of scripts and of libraries. Returns both, and the functions that
 -- run a script, call a function and load libraries.
 local native = ...
-local error, pcall, rawget, select, type = error, pcall, rawget, select, type
+local error, pcall, rawget, select, type, xpcall = error, pcall, rawget, select, type, xpcall
 local concat, sub, find, tick = table.concat, string.sub, string.find, native.tick
 
 local globals, read_only = {}, {}
@@ -273,20 +273,22 @@ local function describe(problem)
   return type(rawget(problem, "err")) == "string" and problem.err or "ERR unknown error"
 end
 
-local function run(body, name, chunk)
+-- `name` is that of a library function, or nil for a script.
+local function run(body, name)
   line, callee = nil, nil
   reset_cjson()
   local ok, result = xpcall(body, note_line)
   globals.KEYS, globals.ARGV, callee = false, false, nil
   if ok then return result end
-  return { err = describe(result) .. " script: " .. name .. ", on " .. chunk .. (line or 1) .. "." }
+  local place = name and name .. ", on @user_function:" or native.digest() .. ", on @user_script:"
+  return { err = describe(result) .. " script: " .. place .. (line or 1) .. "." }
 end
 
 local take_arguments = native.take_arguments
 
-local function run_script(script, digest)
+local function run_script(script)
   globals.KEYS, globals.ARGV = take_arguments()
-  return run(script, digest, "@user_script:")
+  return run(script)
 end
 
 -- Libraries -------------------------------------------------------------------------------------
@@ -314,16 +316,22 @@ local function run_top_level(library, on_register)
   library_globals.__index, register = globals, nil
 end
 
+-- The call in progress. Closures would hold this too, but each call would have to create them.
+local called_library, called_name
+
+local function find_callee(first, callback)
+  if type(first) == "table" then first, callback = first.function_name, first.callback end
+  if first == called_name then callee = callback end
+end
+
+local function call_function()
+  run_top_level(called_library, find_callee)
+  return callee(take_arguments())
+end
+
 local function run_function(library, name)
-  local keys, argv = take_arguments()
-  globals.KEYS, globals.ARGV = nil, nil
-  return run(function()
-    run_top_level(library, function(first, callback)
-      if type(first) == "table" then first, callback = first.function_name, first.callback end
-      if first == name then callee = callback end
-    end)
-    return callee(keys, argv)
-  end, name, "@user_function:")
+  globals.KEYS, globals.ARGV, called_library, called_name = nil, nil, library, name
+  return run(call_function, name)
 end
 
 local ARGUMENT_TYPES = { function_name = "string", callback = "function", description = "string" }

@@ -106,8 +106,13 @@ impl Encoder {
     }
 
     fn push_bulk(&mut self, marker: u8, prefix: &[u8], text: &[u8]) -> mlua::Result<()> {
+        // Growing by doubling would copy a long text again. A larger buffer is left to `prepare`.
+        self.out.reserve(text.len().min(1024 * 1024) + 32);
         push_count(&mut self.out, marker, prefix.len() + text.len());
-        [prefix, text, b"\r\n"].iter().try_for_each(|part| extend(&mut self.out, part))
+        self.out.extend_from_slice(prefix);
+        extend(&mut self.out, text)?;
+        self.out.extend_from_slice(b"\r\n");
+        Ok(())
     }
 
     fn push_line(&mut self, marker: u8, text: &[u8]) -> mlua::Result<()> {
@@ -177,14 +182,16 @@ impl Encoder {
 }
 
 /// Copies a string of any size without blocking the loop.
-pub fn extend(out: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
+#[inline]
+pub fn extend(out: &mut Vec<u8>, mut bytes: &[u8]) -> mlua::Result<()> {
+    const CHUNK_BYTES: usize = 64 * 1024;
     buffer::prepare(out);
-    for (number, chunk) in bytes.chunks(64 * 1024).enumerate() {
-        if number > 0 {
-            budget::step()?;
-            buffer::prepare(out);
-        }
+    while let Some((chunk, rest @ [_, ..])) = bytes.split_at_checked(CHUNK_BYTES) {
         out.extend_from_slice(chunk);
+        bytes = rest;
+        budget::step()?;
+        buffer::prepare(out);
     }
+    out.extend_from_slice(bytes);
     Ok(())
 }

@@ -232,12 +232,21 @@ impl Store {
     /// The value of a record that clients cannot see.
     pub(crate) fn internal(&self, space: u8, key: &[u8]) -> Option<&[u8]> {
         self.work.touch(0);
-        self.records.get(&scope::qualify(space, key)).map(|record| record.value)
+        self.internal_record(space, key).map(|record| record.value)
     }
 
     /// The revision of a record that clients cannot see.
     pub(in crate::kv) fn internal_revision(&self, space: u8, key: &[u8]) -> Option<Revision> {
-        self.records.get(&scope::qualify(space, key)).map(|record| record.revision)
+        self.internal_record(space, key).map(|record| record.revision)
+    }
+
+    /// Every script looks for its source in two spaces, of which one is usually empty. Finding that
+    /// a key is missing would take a search of the tree.
+    fn internal_record(&self, space: u8, key: &[u8]) -> Option<RecordRef<'_>> {
+        if self.has_spaces() && self.count_in(space).0 == 0 {
+            return None;
+        }
+        self.records.get(&scope::qualify(space, key))
     }
 
     /// The records of a space from `start` on, under their plain keys.
