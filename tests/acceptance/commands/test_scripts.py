@@ -30,7 +30,7 @@ def test_digits_are_parsed_exactly_at_any_length(node):
     assert [node.call("EVAL", script, 0, text) for text in ["", "12a"]] == [None, None]
 
 
-@pytest.mark.parametrize("length", [64, 65, 64 * KIB, 64 * KIB + 1, 200 * KIB])
+@pytest.mark.parametrize("length", [64, 65, 8 * KIB, 8 * KIB + 1, 200 * KIB])
 def test_long_strings_are_equal_only_if_all_their_bytes_are(node, length):
     script = """
         local start = string.rep('a', #ARGV[1] - 1)
