@@ -47,11 +47,13 @@ impl Heads {
         };
         let head = head(rest);
         let mut low = self.heads.partition_point(|other| *other < head);
-        // Keys with equal heads need a full comparison. Usually there is at most one.
-        let mut high = low;
-        while self.heads.get(high) == Some(&head) {
-            high += 1;
-        }
+        // Keys with equal heads need a full comparison. Usually there is at most one, but a node
+        // that spans two families of keys, such as jobs and pages, has dozens.
+        let mut high = match self.heads[low..] {
+            [_, second, ..] if second == head => self.heads.partition_point(|it| *it <= head),
+            [first, ..] if first == head => low + 1,
+            _ => low,
+        };
         while low < high {
             let middle = low + (high - low) / 2;
             match key_at(middle).cmp(key) {
