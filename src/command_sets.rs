@@ -187,4 +187,12 @@ since! {
     guards_lock_reserve,
     /// `RANDOMKEY` guesses a branch of the keys before it lists them all.
     guesses_random_branches,
+    /// A collection that grows at one of its ends leaves full pages behind, instead of halves.
+    fills_end_pages,
+    /// Removing a range of a collection drops the leaves within it without editing each one.
+    drops_whole_leaves,
+    /// Commands that add or remove many members sort their changes, and edit each leaf once.
+    sorts_bulk_edits,
+    /// An empty entry frees more pages of deleted collections than other entries do.
+    sweeps_when_idle,
 }

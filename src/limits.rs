@@ -376,6 +376,14 @@ pub const FLOAT_BYTES: usize = 5 * 1024;
 /// The expired keys removed when one entry is applied.
 pub const EXPIRE_KEYS: usize = 256;
 
+/// An empty entry removes pages of deleted collections until it has freed this much, and leaves the
+/// rest to later entries. Changing it needs a new command set.
+pub const IDLE_SWEEP_BYTES: usize = 2 * 1024 * 1024;
+
+/// The changes of a collection that a bulk command collects and sorts before it applies them. It
+/// then starts to collect again. Changing it needs a new command set.
+pub const SORTED_EDIT_BYTES: usize = 1024 * 1024;
+
 /// The entries in flight whose only purpose is to remove expired keys.
 pub const EXPIRY_ENTRIES: usize = 32;
 /// Expired hash fields get one more of those whenever the store has grown by this much meanwhile,

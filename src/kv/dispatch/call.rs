@@ -28,7 +28,7 @@ use super::{Executor, Output, Spec};
 use crate::kv::engine::work::Until;
 use crate::kv::error::{CommandError, OUT_OF_MEMORY};
 use crate::kv::rng::Rng;
-use crate::kv::state::collection::{Collection, Kind, Pair};
+use crate::kv::state::collection::{Batch, Collection, Kind, Pair};
 use crate::kv::state::store::{RootHeader, Store};
 use crate::limits::{self, scaled};
 use crate::proto::args::{Args, Suffix};
@@ -115,6 +115,9 @@ pub struct Job {
     pub total: usize,
     /// The reply that is being written.
     pub out: Output,
+    /// Changes of the collection that [`Call::steps`] has open. It applies them between its steps,
+    /// and all of them before it ends.
+    pub batch: Batch,
     /// See [`Job::parts`]. It is an `Option` because most commands do not use it, and dropping
     /// `None` costs nothing.
     parts: Option<Vec<Reply>>,
@@ -355,19 +358,24 @@ impl<'s> Call<'s> {
         let repeated = work.since(self.started) + self.parsing_work;
         let least = (SLICE_RATIO * repeated).max(limits::TURN_WORK / 8);
         let least = work.until(if self.job.is_resumed { least } else { 0 });
-        while let Some(number) = self.job.left.next() {
-            self.store().work().add(limits::PASSED_WORK);
-            step(self, open, number)?;
+        loop {
+            if self.job.batch.is_due(self.job.left.is_empty()) {
+                self.job.batch.apply_some(self.executor.store_mut(), open);
+            } else if let Some(number) = self.job.left.next() {
+                self.store().work().add(limits::PASSED_WORK);
+                step(self, open, number)?;
+            } else {
+                return Ok(self.job.total);
+            }
             if self.executor.is_spent()
                 && self.store().work().is_over(least)
-                && !self.job.left.is_empty()
+                && !(self.job.left.is_empty() && self.job.batch.is_empty())
             {
                 self.job.edited =
                     Some(Box::new(((!open.is_new).then(|| open.key.to_vec()), open.tree.clone())));
                 return Err(Stop::Pause);
             }
         }
-        Ok(self.job.total)
     }
 
     /// [`Call::steps`] for a loop that keeps no collection open.
@@ -392,7 +400,7 @@ impl<'s> Call<'s> {
         })
     }
 
-    /// Removes `range.len()` entries from the collection, up to one leaf of its tree per step.
+    /// Removes `range.len()` entries from the collection, with one edit of its tree per step.
     /// Before each step, `next` returns the rank at which to remove and the most entries to remove
     /// there.
     pub fn remove_runs(

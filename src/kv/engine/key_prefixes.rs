@@ -5,6 +5,8 @@
 //! comparison costs a cache miss. See prefix truncation and poor man's normalized keys in Graefe,
 //! "Modern B-Tree Techniques", 2011, §3.4 to §3.6.
 
+use std::ops::Range;
+
 use super::prefetch::prefetch;
 
 /// The longest common prefix that is skipped. It is stored inline, so that a search can compare it
@@ -91,6 +93,11 @@ impl Heads {
     /// Removes the head of the key that was at `index`.
     pub(in crate::kv) fn remove(&mut self, index: usize) {
         self.heads.remove(index);
+    }
+
+    /// Removes the heads of the keys that were at these indexes.
+    pub(in crate::kv) fn remove_run(&mut self, indexes: Range<usize>) {
+        self.heads.drain(indexes);
     }
 
     /// Heap memory in bytes.

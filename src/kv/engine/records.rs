@@ -60,14 +60,22 @@ impl Records {
         self.find_indexed(key).or_else(|| self.tree.get(key, &self.slab))
     }
 
-    /// Like `find`, for a caller that will read the whole record. A key of a fixed length is hashed and
+    /// Like `find`, for a caller that will read the whole value. Also returns that value, and
+    /// whether the index had the record at its first try. A key of a fixed length is hashed and
     /// compared without a loop.
-    pub(in crate::kv) fn find_whole<const N: usize>(&self, key: &[u8; N]) -> Option<Handle> {
-        let has_key = |handle| {
+    #[inline]
+    pub(in crate::kv) fn find_whole<const N: usize>(
+        &self,
+        key: &[u8; N],
+    ) -> Option<(Handle, &[u8], bool)> {
+        if let Some(handle) = self.index.guess(index::hash(key)) {
             self.slab.prefetch(handle, usize::MAX);
-            self.slab.key(handle) == key
-        };
-        self.index.find(index::hash(key), has_key).or_else(|| self.tree.get(key, &self.slab))
+            let record = self.slab.record(handle);
+            if record.key == key {
+                return Some((handle, record.value, true));
+            }
+        }
+        self.find(key).map(|handle| (handle, self.at(handle).value, false))
     }
 
     /// Like `find`, for a record that is about to change. Adds it to the index if it is missing.
@@ -249,6 +257,22 @@ impl Records {
         Some(handle)
     }
 
+    /// Like `unlink`, for the first `limit` keys with a prefix.
+    pub(in crate::kv) fn unlink_prefix(&mut self, prefix: &[u8], limit: usize) -> Vec<Handle> {
+        let mut handles = Vec::with_capacity(limit.min(limits::EXPIRE_KEYS));
+        let mut walk = Walk::new(self.tree.iter_from(prefix, &self.slab).take(limit), &self.slab);
+        while let Some(handle) = walk.next_handle()
+            && let key = self.slab.key(handle)
+            && key.starts_with(prefix)
+        {
+            handles.push(handle);
+            self.index.remove(index::hash(key), handle, self.tree.len() - handles.len());
+            self.pivots.remove(key, handle);
+        }
+        self.tree.remove_run(&handles, &self.slab);
+        handles
+    }
+
     /// Returns an unlinked record and frees its slot.
     pub(in crate::kv) fn take(&mut self, handle: Handle) -> Record {
         self.slab.take(handle)
@@ -356,12 +380,9 @@ impl<'a, I: Iterator<Item = Handle>> Walk<'a, I> {
     fn new(handles: I, slab: &'a Slab) -> Walk<'a, I> {
         Walk { handles, slab, ahead: [Handle(0); READ_AHEAD], next: 0, count: 0 }
     }
-}
 
-impl<'a, I: Iterator<Item = Handle>> Iterator for Walk<'a, I> {
-    type Item = RecordRef<'a>;
-
-    fn next(&mut self) -> Option<RecordRef<'a>> {
+    #[inline]
+    fn next_handle(&mut self) -> Option<Handle> {
         if self.next == self.count {
             let batch = (2 * self.count).clamp(1, READ_AHEAD);
             (self.next, self.count) = (0, 0);
@@ -373,7 +394,15 @@ impl<'a, I: Iterator<Item = Handle>> Iterator for Walk<'a, I> {
         }
         let handle = *self.ahead[..self.count].get(self.next)?;
         self.next += 1;
-        Some(self.slab.record(handle))
+        Some(handle)
+    }
+}
+
+impl<'a, I: Iterator<Item = Handle>> Iterator for Walk<'a, I> {
+    type Item = RecordRef<'a>;
+
+    fn next(&mut self) -> Option<RecordRef<'a>> {
+        self.next_handle().map(|handle| self.slab.record(handle))
     }
 }
 

@@ -151,8 +151,34 @@ impl Tree {
 
     /// Removes `key` and returns its handle.
     pub(in crate::kv) fn remove(&mut self, key: &[u8], slab: &Slab) -> Option<Handle> {
-        let removed = self.root.remove(key, slab)?;
-        self.len -= 1;
+        self.remove_from_leaf(key, slab, |leaf, index| {
+            leaf.heads.remove(index);
+            leaf.handles.remove(index)
+        })
+        .inspect(|_| self.len -= 1)
+    }
+
+    /// Removes consecutive records, which must all be in the tree, with one search per leaf.
+    pub(in crate::kv) fn remove_run(&mut self, mut handles: &[Handle], slab: &Slab) {
+        self.len -= handles.len();
+        while let Some(first) = handles.first() {
+            let removed = self.remove_from_leaf(slab.key(*first), slab, |leaf, index| {
+                let run = index..leaf.handles.len().min(index + handles.len());
+                leaf.heads.remove_run(run.clone());
+                leaf.handles.drain(run).len()
+            });
+            handles = &handles[removed.expect("the record is in the tree")..];
+        }
+    }
+
+    /// If `key` exists, lets `remove` shorten its leaf, and then merges nodes that are too small.
+    fn remove_from_leaf<T>(
+        &mut self,
+        key: &[u8],
+        slab: &Slab,
+        remove: impl FnOnce(&mut Leaf, usize) -> T,
+    ) -> Option<T> {
+        let removed = self.root.remove(key, slab, remove)?;
         if let TreeNode::Branch(branch) = &mut self.root
             && branch.children.len() == 1
         {
@@ -294,16 +320,17 @@ impl TreeNode {
         }
     }
 
-    fn remove(&mut self, key: &[u8], slab: &Slab) -> Option<Handle> {
+    fn remove<T>(
+        &mut self,
+        key: &[u8],
+        slab: &Slab,
+        remove: impl FnOnce(&mut Leaf, usize) -> T,
+    ) -> Option<T> {
         match self {
-            TreeNode::Leaf(leaf) => {
-                let index = leaf.find(key, slab).ok()?;
-                leaf.heads.remove(index);
-                Some(leaf.handles.remove(index))
-            }
+            TreeNode::Leaf(leaf) => leaf.find(key, slab).ok().map(|index| remove(leaf, index)),
             TreeNode::Branch(branch) => {
                 let child = branch.child_of(key);
-                let removed = branch.children[child].remove(key, slab)?;
+                let removed = branch.children[child].remove(key, slab, remove)?;
                 branch.join_small(child, slab);
                 Some(removed)
             }
@@ -339,6 +366,11 @@ impl TreeNode {
     /// Merges the right neighbour into this node. `fence` separates the two.
     fn join(&mut self, fence: Key, right: TreeNode, slab: &Slab) {
         match (self, right) {
+            // The heads of the other leaf stay valid, and computing them reads every record.
+            (TreeNode::Leaf(_), TreeNode::Leaf(right)) if right.handles.is_empty() => {}
+            (TreeNode::Leaf(leaf), TreeNode::Leaf(right)) if leaf.handles.is_empty() => {
+                *leaf = right
+            }
             (TreeNode::Leaf(leaf), TreeNode::Leaf(mut right)) => {
                 leaf.handles.append(&mut right.handles);
                 *leaf = Leaf::of(std::mem::take(&mut leaf.handles), slab);

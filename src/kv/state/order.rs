@@ -19,6 +19,9 @@ pub const MEMBERS: usize = 128;
 /// The limit on a name or a value: `hash-max-listpack-value` and its equivalents.
 pub const ELEMENT_BYTES: usize = 64;
 
+/// The members that a command can add before the positions are moved to a larger allocation.
+const SPARE_POSITIONS: usize = 8;
+
 /// The values of [`RootHeader::ORDER`].
 const NUMERIC: u8 = 0x10;
 const POSITIONS: u8 = 0x20;
@@ -66,7 +69,7 @@ impl Order {
     /// The order of an empty collection.
     pub fn new(kind: Kind) -> Order {
         match kind {
-            Kind::Hash => Order::Positions(Vec::new()),
+            Kind::Hash => Order::Positions(Vec::with_capacity(SPARE_POSITIONS)),
             Kind::Set => Order::Numeric,
             _ => Order::None,
         }
@@ -89,10 +92,12 @@ impl Order {
         }
         let bytes;
         (bytes, *rest) = rest.split_at(members << usize::from(is_wide(members)));
-        Order::Positions(match is_wide(members) {
-            true => bytes.as_chunks().0.iter().copied().map(u16::from_le_bytes).collect(),
-            false => bytes.iter().copied().map(u16::from).collect(),
-        })
+        let mut positions = Vec::with_capacity(members + SPARE_POSITIONS);
+        match is_wide(members) {
+            true => positions.extend(bytes.as_chunks().0.iter().copied().map(u16::from_le_bytes)),
+            false => positions.extend(bytes.iter().copied().map(u16::from)),
+        }
+        Order::Positions(positions)
     }
 
     /// The most bytes that [`Order::encode`] appends.

@@ -185,6 +185,7 @@ impl Store {
             Some(payload) => self.apply_memory_decision(payload),
             None => {}
         }
+        self.sweep_if_idle(entry);
         self.expire_due(limits::EXPIRE_KEYS);
         self.sessions.expire(self.clock);
         self.sessions.free_idle_replies(before, self.clock);
@@ -721,7 +722,7 @@ impl Store {
         let length_before = handle.map_or(0, |handle| self.records.at(handle).value.len());
         let length = length_before.max(offset + patch.len());
         let next = self.revision.next();
-        if let Some(handle) = handle.filter(|handle| self.may_patch(self.records.at(*handle)))
+        if let Some(handle) = handle.filter(|handle| self.may_patch(*handle))
             && self.records.patch(handle, offset, patch, next)
         {
             // The undo log and the history can each take a copy of the whole value.
@@ -916,8 +917,9 @@ impl Store {
 
     /// Whether the record can be changed in place, because nothing in progress needs its old value.
     #[inline]
-    fn may_patch(&self, record: RecordRef<'_>) -> bool {
-        !self.is_captured(record) && !self.is_unhashed(record)
+    fn may_patch(&self, handle: Handle) -> bool {
+        let is_needed = |record| self.is_captured(record) || self.is_unhashed(record);
+        self.capture.is_none() && self.hash.is_none() || !is_needed(self.records.at(handle))
     }
 
     /// Finds the record of a live key that is about to change, and saves it for a rollback.
@@ -936,7 +938,11 @@ impl Store {
 
     /// Like `remove`, but leaves the key in `deadlines`. Returns its deadline.
     fn remove_record(&mut self, key: &[u8]) -> Option<ClusterTime> {
-        let handle = self.records.unlink(key)?;
+        self.records.unlink(key).map(|handle| self.release(key, handle))
+    }
+
+    /// Accounts for a record that has been unlinked, and frees it. Returns its deadline.
+    fn release(&mut self, key: &[u8], handle: Handle) -> ClusterTime {
         self.hash_before_change(handle);
         self.count_key(key, -1, 0);
         if self.counts.collections > 0 {
@@ -955,7 +961,7 @@ impl Store {
             let record = self.records.take(handle);
             self.retire(key, record);
         }
-        Some(deadline)
+        deadline
     }
 
     /// Keeps `deadlines` in step with a record whose deadline changed.

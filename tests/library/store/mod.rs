@@ -1,6 +1,7 @@
 //! Tests the state machine against models, and against a second replica.
 
 mod apply_any;
+mod bulk;
 mod field_model;
 mod lease_model;
 mod scan;

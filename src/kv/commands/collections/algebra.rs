@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use Delivery::{Counted, Returned, Stored};
 use Operation::{Difference, Intersection, Union};
 
-use super::{members, sorted_ranges, sorted_set};
+use super::members::{self, Key};
+use super::{sorted_ranges, sorted_set};
 use crate::kv::dispatch::Job;
 use crate::kv::dispatch::args::float;
 use crate::kv::dispatch::prelude::*;
@@ -265,7 +266,7 @@ fn store_member(call: &mut Call<'_>, target: &mut Collection, key: &[u8], is_las
         }
     } else {
         flush_tail(call, target);
-        target.put(call.store_mut(), key, b"");
+        call.job.batch.put(call.executor.store_mut(), target, (key, b""));
     }
 }
 
@@ -429,7 +430,7 @@ impl<'a> Plan<'a> {
 
     /// Takes the lowest member of all sets, and returns it with its score if it is in the result.
     /// All sets keep their members in the same order.
-    fn merge_next(&self, call: &mut Call<'_>, positions: &[Vec<usize>]) -> Option<(Vec<u8>, f64)> {
+    fn merge_next(&self, call: &mut Call<'_>, positions: &[Vec<usize>]) -> Option<(Key, f64)> {
         let (key, ..) = call.job.state::<Progress>().cursors.first()?.clone();
         let mut scores = Vec::new();
         while call.job.state::<Progress>().cursors.first().is_some_and(|(next, ..)| *next == key) {
@@ -447,7 +448,7 @@ impl<'a> Plan<'a> {
             _ if self.operation == Difference => return None,
             _ => scores.iter().map(|(_, score)| *score).reduce(self.aggregate)?,
         };
-        Some((key, score))
+        Some((Key::from_vec(key), score))
     }
 
     fn listing(&self, call: &Call<'_>, source: usize) -> Option<&[u16]> {
@@ -457,7 +458,7 @@ impl<'a> Plan<'a> {
 
     /// The member at `position` of a source with its final score, unless it is not in the result or
     /// an earlier source of a union has contributed it.
-    fn evaluate(&self, call: &Call<'_>, source: usize, position: usize) -> Option<(Vec<u8>, f64)> {
+    fn evaluate(&self, call: &Call<'_>, source: usize, position: usize) -> Option<(Key, f64)> {
         let rank = self.listing(call, source).map_or(position, |ranks| ranks[position].into());
         let (key, value) = self.sets[self.sources[source].set].at(call.store(), rank);
         let own = number(self.sources[source].weigh(value));
@@ -475,7 +476,7 @@ impl<'a> Plan<'a> {
             }
             Union => later.flatten().map(number).fold(own, self.aggregate),
         };
-        Some((key.to_vec(), score))
+        Some((Key::from(key), score))
     }
 }
 
@@ -541,7 +542,10 @@ fn combine(
             (Set, true) => store_member(call, target, &key, is_last),
             (Set, false) if sorts_integers => output_ordered(&mut call.job, member),
             (Set, false) => call.job.out.bulk(member),
-            (_, true) => sorted_set::put(call.store_mut(), target, member, None, score),
+            (_, true) => {
+                let (store, batch) = (call.executor.store_mut(), &mut call.job.batch);
+                sorted_set::insert(store, target, batch, (member, score))
+            }
             (_, false) => {
                 call.reserve(member.len())?;
                 call.job

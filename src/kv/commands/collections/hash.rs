@@ -162,11 +162,14 @@ fn update<T: ToString>(
     change: impl FnOnce(&[u8]) -> Outcome<T>,
 ) -> Outcome<T> {
     let (mut hash, field) = (call.open(args[0], Hash)?, members::key(args[1]));
-    let new = change(hash.get_live(call.store(), &field).unwrap_or(b"0"))?;
-    if hash.is_expired(call.store(), &field) {
+    let (mut cursor, old) = hash.locate(call.store(), &field);
+    let is_expired = hash.is_expired(call.store(), &field);
+    let new = change(old.filter(|_| !is_expired).unwrap_or(b"0"))?;
+    if is_expired {
         hash.set_field_deadline(call.store_mut(), &field, None);
+        (cursor, _) = hash.locate(call.store(), &field);
     }
-    hash.put(call.store_mut(), &field, new.to_string().as_bytes());
+    hash.put_at(call.store_mut(), &cursor, (&field, new.to_string().as_bytes()));
     call.save(&hash, call.spec.name);
     Ok(new)
 }

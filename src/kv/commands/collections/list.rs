@@ -201,9 +201,7 @@ fn put(store: &mut Store, list: &mut Collection, end: End, element: &[u8]) {
 
 fn take(store: &mut Store, list: &mut Collection, end: End) -> Vec<u8> {
     let rank = if end == Right { list.count() - 1 } else { 0 };
-    let element = list.at(store, rank).1.to_vec();
-    list.remove_at(store, rank, 1);
-    element
+    list.take_at(store, rank, |(_, element)| element)
 }
 
 fn push(call: &mut Call<'_>, args: Args<'_>, end: End) -> Outcome {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use byteorder::ByteOrder as _;
+use smallvec::SmallVec;
 
 use super::sorted_set;
 use crate::kv::dispatch::Output;
@@ -22,10 +23,15 @@ const SMALL: usize = order::MEMBERS;
 /// The top bit stays clear, so that a sorted set's ordered keys come after all member keys.
 const HASH_BITS: u32 = 31;
 
+/// The key of an entry. One with a usual name, such as a UUID, needs no allocation.
+pub type Key = SmallVec<u8, 48>;
+
 /// A member's entry key: the hash of its name, big-endian, and the name.
-pub fn key(name: &[u8]) -> Vec<u8> {
+pub fn key(name: &[u8]) -> Key {
     let hash = xxhash_rust::xxh3::xxh3_64(name) as u32 >> (u32::BITS - HASH_BITS);
-    [&hash.to_be_bytes(), name].concat()
+    let mut key = Key::inline(hash.to_be_bytes());
+    key.extend_from_slice_copy(name);
+    key
 }
 
 /// The number of members, including a hash's expired fields. A sorted set has two entries for each.

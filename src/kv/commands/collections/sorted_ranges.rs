@@ -282,8 +282,8 @@ fn store_range(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (source, entries, _) = select(call, &args[1..], Form::Stored)?;
     let mut target = call.create(args[0], SortedSet);
     call.steps(&mut target, entries, |call, target, rank| {
-        let key = source.at(call.store(), rank).0.to_vec();
-        sorted_set::put(call.store_mut(), target, split(&key).0, None, split(&key).1);
+        let key = members::Key::from(source.at(call.store(), rank).0);
+        sorted_set::insert(call.executor.store_mut(), target, &mut call.job.batch, split(&key));
         Ok(())
     })?;
     call.save(&target, "zrangestore");
@@ -292,16 +292,22 @@ fn store_range(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 
 fn remove(call: &mut Call<'_>, args: Args<'_>, by: By) -> Outcome {
     let args = &call.operands(args)?[..];
-    let (mut set, entries, _) = select(call, args, Form::Ascending(by))?;
-    let size = members::count(&set);
-    let removed =
-        call.steps(&mut set, entries.start - size..entries.end - size, |call, set, _| {
-            let (rank, most) = (call.job.first, call.job.left.len() + 1);
-            let removed = sorted_set::remove_some(call.store_mut(), set, rank, most);
-            call.job.total += removed;
-            call.job.left.start += removed - 1;
-            Ok(())
-        })?;
+    // A paused set still has members that are in the batch for removal, so it cannot be searched.
+    let (mut set, entries) = match call.job.is_resumed {
+        true => (call.open(args[0], SortedSet)?, 0..0),
+        false => select(call, args, Form::Ascending(by)).map(|(set, entries, _)| (set, entries))?,
+    };
+    // They shift the ranks too, so the steps start at the number of entries after the range.
+    let after = set.count() - entries.end;
+    let removed = call.steps(&mut set, after..after + entries.len(), |call, set, _| {
+        let end = set.count() - call.job.first;
+        let ranks = end - (call.job.left.len() + 1)..end;
+        let (store, batch) = (call.executor.store_mut(), &mut call.job.batch);
+        let removed = sorted_set::remove_some(store, set, batch, ranks);
+        call.job.total += removed;
+        call.job.left.start += removed - 1;
+        Ok(())
+    })?;
     call.save(&set, call.spec.name);
     Ok(Reply::count(removed))
 }

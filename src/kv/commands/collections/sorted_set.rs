@@ -1,12 +1,14 @@
 //! Sorted sets. The first half of the entries maps members to scores. The second half is keyed by
 //! [`ORDERED`], the score's [`ordinal`] and the member, so it is in the set's order.
 
+use std::ops::Range;
+
 use super::syntax::{self, first_non_empty, timeout_ms};
 use super::{blocking, length, members};
 use crate::kv::dispatch::args::float;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::SortedSet;
+use crate::kv::state::collection::{Batch, Collection};
 use crate::kv::state::store::Store;
 use End::{Max, Min};
 
@@ -183,7 +185,11 @@ pub(super) fn decode(bytes: &[u8]) -> f64 {
 
 /// The key of a member's entry in the second half.
 pub(super) fn ordered_key(ordinal: u64, member: &[u8]) -> Vec<u8> {
-    [&[ORDERED][..], &ordinal.to_be_bytes(), member].concat()
+    let mut key = Vec::with_capacity(1 + size_of::<u64>() + member.len());
+    key.push(ORDERED);
+    key.extend_from_slice(&ordinal.to_be_bytes());
+    key.extend_from_slice(member);
+    key
 }
 
 /// The member and the score in an ordered key.
@@ -196,19 +202,43 @@ pub(super) fn score_of(store: &Store, set: &Collection, member: &[u8]) -> Option
     set.get(store, &members::key(member)).map(decode)
 }
 
-/// Writes both entries of a member. `old` must be its present score.
-pub(super) fn put(
+/// Adds a member that is not in the set. Both of its entries go through the batch.
+pub(super) fn insert(
     store: &mut Store,
     set: &mut Collection,
-    member: &[u8],
-    old: Option<f64>,
-    score: f64,
+    batch: &mut Batch,
+    (member, score): (&[u8], f64),
 ) {
-    if let Some(old) = old {
-        set.remove(store, &ordered_key(ordinal(old), member));
+    batch.put(store, set, (&members::key(member), &ordinal(score).to_be_bytes()));
+    batch.put(store, set, (&ordered_key(ordinal(score), member), b""));
+}
+
+/// A step of [`Call::steps`] that gives a member the score that `decide` returns for its present
+/// one, if any. Returns the old score if the member has changed. Only the ordered entries go
+/// through the batch, so a later step finds the new score.
+pub(super) fn update(
+    call: &mut Call<'_>,
+    set: &mut Collection,
+    member: &[u8],
+    decide: impl FnOnce(Option<f64>) -> Outcome<Option<f64>>,
+) -> Outcome<Option<Option<f64>>> {
+    let (store, batch, key) =
+        (call.executor.store_mut(), &mut call.job.batch, members::key(member));
+    let (mut cursor, old) = set.locate(store, &key);
+    let old = old.map(decode);
+    let Some(score) = decide(old)?.filter(|score| Some(*score) != old) else { return Ok(None) };
+    let mut stale = old.map(|old| ordered_key(ordinal(old), member));
+    // The order of edits decides the layout of pages, which is replicated state.
+    if let Some(stale) = stale.take_if(|_| !store.command_set().sorts_bulk_edits()) {
+        set.remove(store, &stale);
+        (cursor, _) = set.locate(store, &key);
     }
-    set.put(store, &members::key(member), &ordinal(score).to_be_bytes());
-    set.put(store, &ordered_key(ordinal(score), member), b"");
+    set.put_at(store, &cursor, (&key, &ordinal(score).to_be_bytes()));
+    if let Some(stale) = stale {
+        batch.remove(store, set, &stale);
+    }
+    batch.put(store, set, (&ordered_key(ordinal(score), member), b""));
+    Ok(Some(old))
 }
 
 /// Removes both entries of a member, and returns whether it was in the set.
@@ -219,34 +249,36 @@ pub(super) fn remove(store: &mut Store, set: &mut Collection, member: &[u8]) -> 
     })
 }
 
-/// Removes the member at `rank` and returns its ordered key.
-pub(super) fn take(store: &mut Store, set: &mut Collection, rank: usize) -> Vec<u8> {
-    let rank = members::count(set) + rank;
-    let key = set.at(store, rank).0.to_vec();
-    set.remove_at(store, rank, 1);
+/// Removes the member whose ordered entry has this rank in the tree, and returns that entry's key.
+fn take(store: &mut Store, set: &mut Collection, rank: usize) -> Vec<u8> {
+    let key = set.take_at(store, rank, |(key, _)| key);
     set.remove(store, &members::key(split(&key).0));
     key
 }
 
-/// Removes at least one and at most `most` members from `rank` on, and returns their number.
+/// Removes the first few of the members whose ordered entries have these ranks in the tree, and
+/// returns their number. Their other entries are removed through the batch.
 pub(super) fn remove_some(
     store: &mut Store,
     set: &mut Collection,
-    rank: usize,
-    most: usize,
+    batch: &mut Batch,
+    ranks: Range<usize>,
 ) -> usize {
     // The order of edits decides the layout of pages, which is replicated state.
-    if !store.command_set().edits_in_bulk() {
-        take(store, set, rank);
+    if !store.command_set().edits_in_bulk() || ranks.len() == 1 {
+        take(store, set, ranks.start);
         return 1;
     }
-    let (first, mut keys, mut bytes) = (members::count(set) + rank, Vec::new(), 0);
-    while keys.len() < most && bytes < 4096 {
-        keys.push(members::key(split(set.at(store, first + keys.len()).0).0));
+    let (mut keys, mut bytes) = (Vec::new(), 0);
+    for (key, _) in set.iter(store, ranks.clone(), false) {
+        keys.push(members::key(split(key).0));
         bytes += 16 + keys[keys.len() - 1].len();
+        if bytes >= 4096 {
+            break;
+        }
     }
-    set.remove_all_at(store, first, keys.len());
-    keys.iter().for_each(|key| _ = set.remove(store, key));
+    set.remove_all_at(store, ranks.start, keys.len());
+    keys.iter().for_each(|key| batch.remove(store, set, key));
     keys.len()
 }
 
@@ -285,18 +317,17 @@ fn add_members(call: &mut Call<'_>, args: ArgSlice<'_>) -> Outcome {
     let (mut set, mut result) = (call.open(args[0], SortedSet)?, None);
     let count = call.steps(&mut set, 0..pairs.len(), |call, set, at| {
         let [score, member] = pairs[at];
-        let old = score_of(call.store(), set, member);
-        let score =
-            float(score).expect("checked above") + old.filter(|_| increments).unwrap_or(0.0);
-        if old.map_or(xx, |old| nx || gt && score <= old || lt && score >= old) {
-            return Ok(());
-        }
-        ensure(!score.is_nan(), "ERR resulting score is not a number (NaN)")?;
-        result = Some(score);
-        if old != result {
-            put(call.store_mut(), set, member, old, score);
-            call.job.total += usize::from(counts_changes || old.is_none());
-        }
+        let score = float(score).expect("checked above");
+        let changed = update(call, set, member, |old| {
+            let score = score + old.filter(|_| increments).unwrap_or(0.0);
+            if old.map_or(xx, |old| nx || gt && score <= old || lt && score >= old) {
+                return Ok(None);
+            }
+            ensure(!score.is_nan(), "ERR resulting score is not a number (NaN)")?;
+            result = Some(score);
+            Ok(result)
+        })?;
+        call.job.total += usize::from(changed.is_some_and(|old| counts_changes || old.is_none()));
         Ok(())
     })?;
     call.save(&set, if increments { "zincr" } else { "zadd" });
@@ -336,7 +367,7 @@ fn pop_from(
 ) -> Outcome {
     let steps = 0..count.min(members::count(set));
     call.steps(set, steps, |call, set, _| {
-        let rank = if end == Max { members::count(set) - 1 } else { 0 };
+        let rank = if end == Max { set.count() - 1 } else { members::count(set) };
         let key = take(call.store_mut(), set, rank);
         let (member, score) = split(&key);
         call.job.out.pair(member, &call.job.out.double(score), is_nested);

@@ -236,7 +236,7 @@ fn copy_collection(call: &mut Call<'_>, source: &Collection) -> Outcome<Open<'st
         *copy = source.clone();
     }
     call.steps(&mut copy, 0..usize::MAX, |call, copy, _| {
-        let is_done = source.copy_page(call.executor.store_mut(), copy, call.job.state());
+        let is_done = source.copy_pages(call.executor.store_mut(), copy, call.job.state());
         call.stop_if(is_done);
         Ok(())
     })?;

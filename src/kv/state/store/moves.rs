@@ -22,7 +22,7 @@ impl Store {
         if self.may_move(item.value)
             && !self.has_savepoint()
             && let Some(handle) = self.records.find(&self.locate(key))
-            && self.may_patch(self.records.at(handle))
+            && self.may_patch(handle)
         {
             let value = self.records.take_value(handle).value;
             self.content_bytes -= value.len() - self.records.at(handle).value.len();

@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use byteorder::{ByteOrder as _, LittleEndian};
+use smallvec::SmallVec;
 
 use super::Store;
 use super::pages::ID_BYTES;
@@ -15,6 +16,8 @@ use crate::kv::state::collection::Kind;
 use crate::kv::state::fields::Expiring;
 use crate::kv::state::history::{ChangeKind, Detail};
 use crate::kv::state::scope::{self, GARBAGE, PAGES};
+use crate::limits::{self, scaled};
+use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::snapshot::SnapshotRecord;
 use crate::types::{ClusterTime, Revision};
 
@@ -104,7 +107,7 @@ impl Store {
     }
 
     /// A key's kind, which is `None` for a string, and the size of its largest record. Only the
-    /// pages above [`crate::limits::VALUE_BYTES`] are considered.
+    /// pages above [`limits::VALUE_BYTES`] are considered.
     pub(crate) fn largest_record_of(&self, key: &[u8]) -> Option<(Option<Kind>, usize)> {
         let record = self.find(&self.locate(key))?;
         let page_bytes = pages_of(record)
@@ -182,7 +185,8 @@ impl Store {
         let detail =
             Detail { database: self.scope().database, is_special: true, is_new, is_large: false };
         // An event can have any length, because it may carry the name of a consumer group.
-        let value = [&[class], event.as_bytes()].concat();
+        let mut value = SmallVec::<u8, 32>::inline([class]);
+        value.extend_from_slice_copy(event.as_bytes());
         self.log_detailed(ChangeKind::Set, detail, key, &value, None);
     }
 
@@ -243,11 +247,24 @@ impl Store {
         self.count_in(GARBAGE).0
     }
 
+    /// Removes many discarded pages if the entry has nothing else to do. An idle leader appends
+    /// such entries until all pages are gone, and each costs a sync on every node.
+    #[inline]
+    pub(super) fn sweep_if_idle(&mut self, entry: &Entry) {
+        let is_idle = entry.kind == EntryKind::Empty && entry.payload.is_empty();
+        if is_idle && self.command_set.sweeps_when_idle() {
+            let goal = self.digest_bytes().saturating_sub(scaled(limits::IDLE_SWEEP_BYTES));
+            while self.has_garbage() && self.digest_bytes() > goal {
+                self.sweep_pages(limits::EXPIRE_KEYS);
+            }
+        }
+    }
+
     /// Removes up to `limit` records: discarded pages, then the `GARBAGE` record that lists them.
     pub(in crate::kv) fn sweep_pages(&mut self, mut limit: usize) {
         while limit > 0 && self.has_garbage() {
             let prefix = self.internals(GARBAGE, b"").next().expect("garbage exists").key.to_vec();
-            limit -= self.remove_internal(PAGES, &prefix, limit);
+            limit -= self.remove_pages(&prefix, limit);
             if limit > 0 {
                 self.set_internal(GARBAGE, &prefix, None);
                 limit -= 1;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use crate::kv::commands::collections::stream::layout::{self, Delivery, Extent, Group, Id, Meta};
 use crate::kv::commands::collections::{members, sorted_set};
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::collection::{Collection, Kind, Run};
+use crate::kv::state::collection::{Batch, Collection, Kind, Run};
 use crate::kv::state::order::Order;
 use crate::kv::state::store::Store;
 use crate::limits;
@@ -28,6 +28,11 @@ pub struct Importer {
     value: Value,
     /// The last elements of a list, which are not in `value` yet.
     tail: Run,
+    /// The same for the members of a hash, set or sorted set.
+    batch: Batch,
+    /// The number of those that have been read. A batch cannot report a repeated member, but the
+    /// collection then has fewer.
+    members: usize,
     stream: StreamProgress,
 }
 
@@ -88,10 +93,11 @@ impl Importer {
         };
         let stream =
             StreamProgress { is_first_format: body[0] == tag::STREAM_1, ..Default::default() };
-        Ok(Importer { decoder, offset: 1, value, tail: Run::default(), stream })
+        let (tail, batch) = Default::default();
+        Ok(Importer { decoder, offset: 1, value, tail, batch, members: 0, stream })
     }
 
-    /// Adds the next element, and returns whether there was one. A failure leaves nothing behind.
+    /// Takes the next step, and returns whether there was one. A failure leaves nothing behind.
     pub fn advance(&mut self, store: &mut Store, body: &[u8]) -> Outcome<bool> {
         let result = self.try_advance(store, body);
         if let (Err(_), Value::Collection(tree)) = (&result, &self.value) {
@@ -106,6 +112,12 @@ impl Importer {
     }
 
     fn try_advance(&mut self, store: &mut Store, body: &[u8]) -> Outcome<bool> {
+        if let Value::Collection(tree) = &mut self.value
+            && self.batch.is_due(false)
+        {
+            self.batch.apply_some(store, tree);
+            return Ok(true);
+        }
         let mut rest = &body[self.offset..];
         let element = self.decoder.next(&mut rest).map_err(|error| refusal(store, error))?;
         self.offset = body.len() - rest.len();
@@ -129,9 +141,14 @@ impl Importer {
             }
         }
         match (element, &mut self.value) {
+            // The decoder reports the end again in the next call.
+            (None, Value::Collection(tree)) if self.batch.is_due(true) => {
+                self.batch.apply_some(store, tree)
+            }
             (None, value) => {
-                let is_empty = matches!(value, Value::Collection(tree) if tree.count() == 0);
-                ensure(rest.is_empty() && !is_empty && self.stream.unowned.is_empty(), BAD_FORMAT)?;
+                let is_short = matches!(value, Value::Collection(tree)
+                    if tree.count() == 0 || members::count(tree) < self.members);
+                ensure(rest.is_empty() && !is_short && self.stream.unowned.is_empty(), BAD_FORMAT)?;
                 return Ok(false);
             }
             (Some(Element::Progress(bytes)), _) => store.work().add(bytes),
@@ -143,7 +160,8 @@ impl Importer {
                 self.stream.add(store, tree, element)?
             }
             (Some(element), Value::Collection(tree)) => {
-                ensure(add(store, tree, element)?, BAD_FORMAT)?
+                self.members += 1;
+                ensure(add(store, tree, &mut self.batch, element)?, BAD_FORMAT)?
             }
             _ => return Err(BAD_FORMAT.into()),
         }
@@ -151,8 +169,13 @@ impl Importer {
     }
 }
 
-/// Returns whether the element is new.
-fn add(store: &mut Store, tree: &mut Collection, element: Element) -> Outcome<bool> {
+/// Returns `false` if the element is known to be a repetition.
+fn add(
+    store: &mut Store,
+    tree: &mut Collection,
+    batch: &mut Batch,
+    element: Element,
+) -> Outcome<bool> {
     let (Element::Bytes(name) | Element::Scored(name, _) | Element::Field(name, ..)) = &element
     else {
         return Ok(false);
@@ -161,17 +184,19 @@ fn add(store: &mut Store, tree: &mut Collection, element: Element) -> Outcome<bo
     store.work().add(name.len());
     match &element {
         Element::Scored(_, score) => {
-            if sorted_set::score_of(store, tree, name).is_some() {
+            // A repeated member must fail after the same writes on every node.
+            let is_checked = !store.command_set().sorts_bulk_edits();
+            if is_checked && sorted_set::score_of(store, tree, name).is_some() {
                 return Ok(false);
             }
-            sorted_set::put(store, tree, name, None, *score);
+            sorted_set::insert(store, tree, batch, (name, *score));
             Ok(true)
         }
         Element::Field(_, value, unix_ms) => {
             check_size(store, value)?;
             store.work().add(value.len());
             let key = members::key(name);
-            let is_new = tree.put(store, &key, value);
+            let is_new = batch.put(store, tree, (&key, value));
             let deadline = unix_ms.map(|ms| ClusterTime(store.cluster_time(ms).max(0) as u64));
             tree.set_field_deadline(store, &key, deadline);
             // The payload has the fields in their order already.
@@ -180,7 +205,7 @@ fn add(store: &mut Store, tree: &mut Collection, element: Element) -> Outcome<bo
             }
             Ok(is_new)
         }
-        _ => Ok(tree.put(store, &members::key(name), b"")),
+        _ => Ok(batch.put(store, tree, (&members::key(name), b""))),
     }
 }
 

@@ -178,11 +178,10 @@ fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let count = call.steps(&mut set, 0..triples.len(), |call, set, at| {
         let [longitude, latitude, member] = triples[at];
         let score = parse_point(longitude, latitude)?.score();
-        let old = sorted_set::score_of(call.store(), set, member);
-        if old.map_or(!xx, |old| !nx && old != score) {
-            sorted_set::put(call.store_mut(), set, member, old, score);
-            call.job.total += usize::from(counts_changes || old.is_none());
-        }
+        let is_allowed = |old: Option<f64>| if old.is_some() { !nx } else { !xx };
+        let changed =
+            sorted_set::update(call, set, member, |old| Ok(is_allowed(old).then_some(score)))?;
+        call.job.total += usize::from(changed.is_some_and(|old| counts_changes || old.is_none()));
         Ok(())
     })?;
     call.save(&set, "zadd");

@@ -289,7 +289,8 @@ pub fn search(call: &mut Call<'_>, args: Args<'_>, form: Form) -> Outcome {
         if query.destination.is_some() {
             let (member, score) =
                 (member.to_vec(), if query.stores_distance { distance() } else { score });
-            sorted_set::put(call.store_mut(), target, &member, None, score);
+            let (store, batch) = (call.executor.store_mut(), &mut call.job.batch);
+            sorted_set::insert(store, target, batch, (&member, score));
             return Ok(());
         }
         match query.details() {
