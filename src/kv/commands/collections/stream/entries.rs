@@ -1,7 +1,7 @@
 //! Adding, reading and trimming the entries of a stream.
 
 use super::deletion::References;
-use super::layout::{self, Extent, Group, Id, Meta, entry_key, id_of, parse_bound, parse_id, show};
+use super::layout::{self, Group, Id, Meta, entry_key, id_of, parse_bound, parse_id, show};
 use super::producers::Token;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Collection;
@@ -213,7 +213,7 @@ pub fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if options.must_exist && stream.count() == 0 {
         return Ok(Reply::Nil);
     }
-    let (mut meta, mut length) = (Meta::of(call.store(), &stream), None);
+    let ((cursor, mut meta), mut length) = (Meta::locate(call.store(), &stream), None);
     if !call.job.is_resumed {
         if let Some(token) = &mut options.token {
             if token.name.is_empty() {
@@ -233,7 +233,7 @@ pub fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             "ERR The ID specified in XADD is equal or smaller than the target stream top item",
         )?;
         (meta.last, meta.added) = (next.max(low), meta.added.saturating_add(1));
-        meta.put(call.store_mut(), &mut stream);
+        meta.put_at(call.store_mut(), &mut stream, &cursor);
         let rank = stream.insert(call.store_mut(), (&entry_key(meta.last), &layout::pack(rest)));
         length = Some(rank + 1 - layout::FIRST_ENTRY_RANK);
         if let Some(token) = &options.token {
@@ -310,19 +310,22 @@ pub fn set_id(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
     let mut stream = call.open(args[0], Stream)?;
     ensure(stream.count() > 0, CommandError::NoSuchKey)?;
-    let Extent { meta, length, .. } = Extent::of(call.store(), &stream);
+    let (cursor, meta) = Meta::locate(call.store(), &stream);
     ensure(last >= meta.max_deleted, smaller("current max_deleted_entry_id"))?;
     ensure(
-        layout::entries_after(call.store(), &stream, last).is_empty(),
+        last >= meta.last || layout::entries_after(call.store(), &stream, last).is_empty(),
         smaller("the target stream top item"),
     )?;
     ensure(
-        added.is_none_or(|added| added >= length),
+        added.is_none_or(|added| added as usize >= layout::length(call.store(), &stream)),
         "ERR The entries_added specified in XSETID is smaller than the target stream length",
     )?;
     let max_deleted = if max_deleted == 0 { meta.max_deleted } else { max_deleted };
-    Meta { last, max_deleted, added: added.unwrap_or(meta.added) }
-        .put(call.store_mut(), &mut stream);
+    Meta { last, max_deleted, added: added.unwrap_or(meta.added) }.put_at(
+        call.store_mut(),
+        &mut stream,
+        &cursor,
+    );
     call.save_unwatched(&stream, "xsetid");
     Ok(Reply::OK)
 }

@@ -1,6 +1,6 @@
 //! `XINFO`. The arguments start with the subcommand.
 
-use super::layout::{self, ALL, Extent, Group, Id, open_group, show, show_entry};
+use super::layout::{ALL, Extent, Group, open_group, show, show_entry};
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::Stream;
@@ -12,7 +12,7 @@ const FULL_ITEMS: usize = 20_000;
 
 type Fields = Vec<(&'static str, Reply)>;
 
-fn map(fields: Fields) -> Reply {
+fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
     Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Word(name), value)).collect())
 }
 
@@ -34,16 +34,15 @@ fn progress(extent: &Extent, group: &Group) -> Fields {
 pub fn groups(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
     let mut stream = existing(call, args[1])?;
-    let (extent, ranks) = (Extent::of(call.store(), &stream), Group::all(call.store(), &stream));
+    let extent = Extent::of(call.store(), &stream);
+    let ranks = extent.groups(call.store(), &stream);
     call.steps(&mut stream, ranks, |call, stream, rank| {
         let (store, out) = call.io();
         let group = Group::decode(stream.at(store, rank));
-        let counts = vec![
-            ("name", Reply::bulk(&group.name)),
-            ("consumers", Reply::count(group.consumers(store, stream).len())),
-            ("pending", Reply::count(group.pending(store, stream, None, ALL).len())),
-        ];
-        out.push(&map([counts, progress(&extent, &group)].concat()));
+        let [consumers, pending] = group.counts(store, stream).map(Reply::count);
+        let counts =
+            [("name", Reply::bulk(&group.name)), ("consumers", consumers), ("pending", pending)];
+        out.push(&map(counts.into_iter().chain(progress(&extent, &group))));
         out.check_size(store)
     })?;
     Ok(call.job.out.array())
@@ -59,7 +58,7 @@ pub fn consumers(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         let (name, times) = group.consumer(stream.at(store, rank));
         let [idle, inactive] =
             times.map(|time| Reply::Integer(if time < 0 { -1 } else { (now - time).max(0) }));
-        out.push(&map(vec![
+        out.push(&map([
             ("name", Reply::bulk(name)),
             ("pending", Reply::count(group.pending(store, stream, Some(name), ALL).len())),
             ("idle", idle),
@@ -87,7 +86,7 @@ pub fn stream(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         _ => return Err(SYNTAX),
     };
     let extent = Extent::of(store, stream);
-    let (entries, groups) = (layout::entries(store, stream, 0, Id::MAX), Group::all(store, stream));
+    let (entries, groups) = (extent.entries(), extent.groups(store, stream));
     // What Redis would report with its default of 100 entries per node.
     let nodes = entries.len().div_ceil(100);
     let mut fields = vec![
@@ -111,9 +110,8 @@ pub fn stream(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             full.list(groups, |rank| full.group(&extent, &Group::decode(stream.at(store, rank))))?,
         ));
     } else {
-        let [first, last] = [false, true].map(|is_last| {
-            stream.iter(store, entries.clone(), is_last).next().map_or(Reply::Nil, show_entry)
-        });
+        let [first, last] = [entries.clone().next(), entries.last()]
+            .map(|rank| rank.map_or(Reply::Nil, |rank| show_entry(stream.at(store, rank))));
         fields.extend([
             ("groups", Reply::count(groups.len())),
             ("first-entry", first),

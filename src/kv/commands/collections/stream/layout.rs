@@ -14,17 +14,18 @@
 //! | `IN_GROUP`, group, `BY_TIME`, time + 2^63, ID | nothing: it indexes the deliveries for `CLAIM` |
 //! | `PRODUCERS`, ... | see `producers.rs` |
 
-use std::fmt::Write as _;
+use core::fmt::NumBuffer;
 use std::ops::Range;
 
 use byteorder::{BigEndian, ByteOrder as _};
 
 use crate::kv::dispatch::Output;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::collection::{Collection, Kind, Pair};
+use crate::kv::state::collection::{Collection, Cursor, Kind, Pair};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::reply::escape_echo;
+use crate::proto::varint;
 pub use crate::proto::varint::{pack, unpack};
 
 const META: u8 = 0;
@@ -86,7 +87,10 @@ pub fn parse_bound(word: &[u8], is_end: bool) -> Outcome<Id> {
 pub fn format_id(id: Id) -> String {
     // An ID from the clock fits, so the text is not moved as it grows.
     let mut text = String::with_capacity(24);
-    write!(text, "{}-{}", (id >> 64) as u64, id as u64).expect("a string accepts any text");
+    let mut digits = NumBuffer::new();
+    text.push_str(((id >> 64) as u64).format_into(&mut digits));
+    text.push('-');
+    text.push_str((id as u64).format_into(&mut digits));
     text
 }
 
@@ -125,7 +129,12 @@ fn id_range(
 
 /// The ranks of the entries from `first` to `last`, both included.
 pub fn entries(store: &Store, stream: &Collection, first: Id, last: Id) -> Range<usize> {
-    id_range(store, stream, &[ENTRY], first, last)
+    let start = match first {
+        0 => FIRST_ENTRY_RANK.min(stream.count()),
+        _ => stream.seek(store, &entry_key(first)).0,
+    };
+    let (end, found) = stream.seek(store, &entry_key(last));
+    start..start.max(end + usize::from(found.is_some()))
 }
 
 /// The number of entries.
@@ -167,7 +176,18 @@ pub struct Meta {
 impl Meta {
     /// Reads it; all zero for a new stream.
     pub fn of(store: &Store, stream: &Collection) -> Meta {
-        stream.get(store, &[META]).map_or(Meta::default(), |value| Meta {
+        Meta::decode(stream.get(store, &[META]))
+    }
+
+    /// Reads it, with the cursor for [`Meta::put_at`].
+    #[inline]
+    pub fn locate(store: &Store, stream: &Collection) -> (Cursor, Meta) {
+        let (cursor, value) = stream.locate(store, &[META]);
+        (cursor, Meta::decode(value))
+    }
+
+    fn decode(value: Option<&[u8]>) -> Meta {
+        value.map_or(Meta::default(), |value| Meta {
             last: id_of(&value[..ID_BYTES]),
             max_deleted: id_of(&value[..2 * ID_BYTES]),
             added: BigEndian::read_i64(&value[2 * ID_BYTES..]),
@@ -176,10 +196,16 @@ impl Meta {
 
     /// Writes it, which creates the stream.
     pub fn put(self, store: &mut Store, stream: &mut Collection) {
+        let (cursor, _) = stream.locate(store, &[META]);
+        self.put_at(store, stream, &cursor);
+    }
+
+    /// Like [`Meta::put`], if the stream has not changed since [`Meta::locate`].
+    pub fn put_at(self, store: &mut Store, stream: &mut Collection, cursor: &Cursor) {
         let mut value = [0; 2 * ID_BYTES + NUMBER_BYTES];
         BigEndian::write_u128_into(&[self.last, self.max_deleted], &mut value[..2 * ID_BYTES]);
         BigEndian::write_i64(&mut value[2 * ID_BYTES..], self.added);
-        stream.put(store, &[META], &value);
+        stream.put_at(store, cursor, (&[META], &value));
     }
 }
 
@@ -191,14 +217,26 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// Reads it from the stream.
+    /// Reads it from a stream that exists.
     pub fn of(store: &Store, stream: &Collection) -> Extent {
-        let mut all = entries(store, stream, 0, Id::MAX);
+        let length = length(store, stream);
+        // One search finds both, unless a leaf ends between them.
+        let mut start = stream.iter(store, 0..FIRST_ENTRY_RANK + length.min(1), false);
         Extent {
-            meta: Meta::of(store, stream),
-            length: all.len() as i64,
-            first: all.next().map_or(0, |rank| id_of(stream.at(store, rank).0)),
+            meta: Meta::decode(start.next().map(|(_, value)| value)),
+            length: length as i64,
+            first: start.next().map_or(0, |(key, _)| id_of(key)),
         }
+    }
+
+    /// The ranks of the entries.
+    pub fn entries(&self) -> Range<usize> {
+        FIRST_ENTRY_RANK..FIRST_ENTRY_RANK + self.length as usize
+    }
+
+    /// [`Group::all`] with one search fewer, because the groups follow the entries.
+    pub fn groups(&self, store: &Store, stream: &Collection) -> Range<usize> {
+        self.entries().end..stream.seek(store, &[IN_GROUP]).0
     }
 
     fn has_gaps_from(&self, id: Id) -> bool {
@@ -329,12 +367,26 @@ impl Group {
     }
 
     fn inner(&self, section: u8, rest: &[u8]) -> Vec<u8> {
-        [&[IN_GROUP][..], &pack([&self.name]), &[section], rest].concat()
+        // The name's length takes at most three bytes.
+        let mut key = Vec::with_capacity(5 + self.name.len() + rest.len());
+        key.push(IN_GROUP);
+        varint::push(&mut key, self.name.len());
+        key.extend_from_slice(&self.name);
+        key.push(section);
+        key.extend_from_slice(rest);
+        key
     }
 
     /// The ranks of its consumers.
     pub fn consumers(&self, store: &Store, stream: &Collection) -> Range<usize> {
         self.before(store, stream, DELIVERY)
+    }
+
+    /// The numbers of its consumers and of its deliveries, which follow them.
+    pub fn counts(&self, store: &Store, stream: &Collection) -> [usize; 2] {
+        let [start, middle, end] =
+            [CONSUMER, DELIVERY, BY_CONSUMER].map(|it| stream.seek(store, &self.inner(it, b"")).0);
+        [middle - start, end - middle]
     }
 
     /// The ranks of its consumers and deliveries.
@@ -422,9 +474,10 @@ impl Group {
     }
 
     fn pending_prefix(&self, consumer: Option<&[u8]>) -> Vec<u8> {
-        consumer.map_or(self.inner(DELIVERY, b""), |consumer| {
-            self.inner(BY_CONSUMER, &pack([consumer]))
-        })
+        match consumer {
+            Some(consumer) => self.inner(BY_CONSUMER, &pack([consumer])),
+            None => self.inner(DELIVERY, b""),
+        }
     }
 
     /// Ranks whose keys end in the pending IDs of the group or of one consumer.
