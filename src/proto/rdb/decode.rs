@@ -5,7 +5,7 @@ use std::io::Read;
 use byteorder::{LittleEndian, ReadBytesExt as _};
 
 use super::packed::Packing::{Intset, Listpack, Ziplist, Zipmap};
-use super::packed::{Packed, Packing};
+use super::packed::{Item, Packed, Packing};
 use super::primitives::{self, length, string};
 use super::stream::StreamDecoder;
 use super::{Element, Error, FIRST_VALKEY_VERSION, Result, tag};
@@ -114,6 +114,14 @@ impl Decoder {
             Some(packing) => self.open_packed(packing, input).map(Some),
             None => self.plain_element(input).map(Some),
         }
+    }
+
+    /// The next element of a list if it is in the packed string that is open, and otherwise `None`.
+    /// Unlike [`Decoder::next`], it allocates nothing for a string.
+    #[inline]
+    pub(crate) fn next_packed(&mut self) -> Result<Option<Item<'_>>> {
+        let Some(packed) = &mut self.packed else { return Ok(None) };
+        packed.has_more()?.then(|| packed.borrowed_item()).transpose()
     }
 
     /// Returns the number of elements or packed strings.

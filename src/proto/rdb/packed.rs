@@ -7,6 +7,8 @@
 //! | intset | item size u32, count u32 | an integer | |
 //! | zipmap | count of pairs u8 | length, field; or length, unused bytes u8, value, those bytes | 0xff |
 
+use std::borrow::Cow;
+
 use byteorder::{BigEndian, LittleEndian, ReadBytesExt as _};
 
 use super::{Error, Result, require};
@@ -27,6 +29,9 @@ pub enum Packing {
     Intset,
     Zipmap,
 }
+
+/// A string in a packed string, or the digits of an integer.
+pub type Item<'a> = Cow<'a, [u8]>;
 
 /// A cursor over the items of a packed string.
 #[derive(Debug)]
@@ -70,6 +75,7 @@ impl Packed {
     }
 
     /// Whether another item follows.
+    #[inline]
     pub fn has_more(&self) -> Result<bool> {
         let has_more =
             self.offset + usize::from(self.packing != Packing::Intset) < self.bytes.len();
@@ -79,6 +85,12 @@ impl Packed {
 
     /// The next item, which must exist. An integer becomes its decimal digits.
     pub fn item(&mut self) -> Result<Vec<u8>> {
+        self.borrowed_item().map(Cow::into_owned)
+    }
+
+    /// Like [`Packed::item`], but does not copy a string.
+    #[inline]
+    pub fn borrowed_item(&mut self) -> Result<Item<'_>> {
         require(self.has_more()?, "packed list length")?;
         let end = self.bytes.len() - usize::from(self.packing != Packing::Intset);
         let mut rest = &self.bytes[self.offset..end];
@@ -94,20 +106,20 @@ impl Packed {
     }
 
     pub fn integer(&mut self) -> Result<i64> {
-        parse_integer(&self.item()?).ok_or(Error::Malformed("integer"))
+        parse_integer(&self.borrowed_item()?).ok_or(Error::Malformed("integer"))
     }
 }
 
-fn digits(number: i64) -> Vec<u8> {
-    number.to_string().into()
+fn digits(number: i64) -> Item<'static> {
+    number.to_string().into_bytes().into()
 }
 
-fn integer(rest: &mut &[u8], bytes: usize) -> Result<Vec<u8>> {
+fn integer(rest: &mut &[u8], bytes: usize) -> Result<Item<'static>> {
     Ok(digits(rest.read_int::<LittleEndian>(bytes)?))
 }
 
-fn take(rest: &mut &[u8], count: usize) -> Result<Vec<u8>> {
-    Ok(rest.split_off(..count).ok_or(Error::Truncated)?.to_vec())
+fn take<'a>(rest: &mut &'a [u8], count: usize) -> Result<Item<'a>> {
+    Ok(rest.split_off(..count).ok_or(Error::Truncated)?.into())
 }
 
 /// The low `bits` of `first`, followed by the next byte.
@@ -127,7 +139,8 @@ fn back_length_bytes(size: usize) -> usize {
     }
 }
 
-fn listpack_item(rest: &mut &[u8], set: CommandSet) -> Result<Vec<u8>> {
+#[inline]
+fn listpack_item<'a>(rest: &mut &'a [u8], set: CommandSet) -> Result<Item<'a>> {
     let before = rest.len();
     let item = match rest.read_u8()? {
         small @ ..0x80 => digits(small.into()),
@@ -151,7 +164,7 @@ fn listpack_item(rest: &mut &[u8], set: CommandSet) -> Result<Vec<u8>> {
     Ok(item)
 }
 
-fn ziplist_item(rest: &mut &[u8]) -> Result<Vec<u8>> {
+fn ziplist_item<'a>(rest: &mut &'a [u8]) -> Result<Item<'a>> {
     const LONG_PREVIOUS_SIZE: u8 = 0xfe;
     if rest.read_u8()? == LONG_PREVIOUS_SIZE {
         rest.read_u32::<LittleEndian>()?;
@@ -173,7 +186,7 @@ fn ziplist_item(rest: &mut &[u8]) -> Result<Vec<u8>> {
     }
 }
 
-fn zipmap_item(rest: &mut &[u8], is_value: bool) -> Result<Vec<u8>> {
+fn zipmap_item<'a>(rest: &mut &'a [u8], is_value: bool) -> Result<Item<'a>> {
     let count = match rest.read_u8()? {
         END => return Err(Error::Truncated),
         ZIPMAP_LARGE => rest.read_u32::<LittleEndian>()? as usize,

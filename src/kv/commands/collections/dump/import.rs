@@ -112,33 +112,27 @@ impl Importer {
     }
 
     fn try_advance(&mut self, store: &mut Store, body: &[u8]) -> Outcome<bool> {
-        if let Value::Collection(tree) = &mut self.value
-            && self.batch.is_due(false)
-        {
-            self.batch.apply_some(store, tree);
-            return Ok(true);
+        if let Value::Collection(tree) = &mut self.value {
+            if self.batch.is_due(false) {
+                self.batch.apply_some(store, tree);
+                return Ok(true);
+            }
+            while tree.kind == Kind::List
+                && let Some(item) = self.decoder.next_packed().map_err(|it| refusal(store, it))?
+            {
+                if append(store, tree, &mut self.tail, &item)? {
+                    return Ok(true);
+                }
+            }
         }
         let mut rest = &body[self.offset..];
         let element = self.decoder.next(&mut rest).map_err(|error| refusal(store, error))?;
         self.offset = body.len() - rest.len();
         store.work().add(limits::PASSED_WORK);
-        if let Value::Collection(list) = &mut self.value
-            && list.kind == Kind::List
+        if let (None, Value::Collection(list)) = (&element, &mut self.value)
+            && self.tail.count() > 0
         {
-            let is_due = match &element {
-                Some(Element::Bytes(bytes)) => {
-                    check_size(store, bytes)?;
-                    store.work().add(bytes.len());
-                    self.tail.push(store, (b"", bytes))
-                }
-                other => other.is_none() && self.tail.count() > 0,
-            };
-            if is_due {
-                list.insert_run(store, list.count(), std::mem::take(&mut self.tail));
-            }
-            if matches!(element, Some(Element::Bytes(_))) {
-                return Ok(true);
-            }
+            list.insert_run(store, list.count(), std::mem::take(&mut self.tail));
         }
         match (element, &mut self.value) {
             // The decoder reports the end again in the next call.
@@ -156,6 +150,9 @@ impl Importer {
                 check_size(store, &bytes)?;
                 *value = bytes;
             }
+            (Some(Element::Bytes(bytes)), Value::Collection(list)) if list.kind == Kind::List => {
+                append(store, list, &mut self.tail, &bytes)?;
+            }
             (Some(element), Value::Collection(tree)) if tree.kind == Kind::Stream => {
                 self.stream.add(store, tree, element)?
             }
@@ -167,6 +164,18 @@ impl Importer {
         }
         Ok(true)
     }
+}
+
+/// Adds an element to the tail of a list, and returns whether the tail was full and is now in it.
+#[inline]
+fn append(store: &mut Store, list: &mut Collection, tail: &mut Run, bytes: &[u8]) -> Outcome<bool> {
+    check_size(store, bytes)?;
+    store.work().add(limits::PASSED_WORK + bytes.len());
+    let is_full = tail.push(store, (b"", bytes));
+    if is_full {
+        list.insert_run(store, list.count(), std::mem::take(tail));
+    }
+    Ok(is_full)
 }
 
 /// Returns `false` if the element is known to be a repetition.
