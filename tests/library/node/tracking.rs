@@ -142,6 +142,11 @@ fn optin_and_optout_follow_client_caching_command_by_command() {
     cluster.run_for(Duration::from_millis(50));
     assert_eq!(cluster.replies(chooser), ["a", "c"].map(|key| invalid(&[key])));
     assert_eq!(cluster.replies(avoider), ["b", "c", "e"].map(|key| invalid(&[key])));
+    // A refused command uses it up too.
+    exchange(&mut cluster, avoider, &["CLIENT CACHING NO", "GET", "GET f"]);
+    cluster.call(leader, "SET f 3");
+    cluster.run_for(Duration::from_millis(50));
+    assert_eq!(cluster.replies(avoider), [invalid(&["f"])]);
     // CLIENT CACHING inside a transaction applies to that transaction only.
     let lines = ["MULTI", "CLIENT CACHING YES", "GET a", "EXEC", "GET b"];
     assert_eq!(exchange(&mut cluster, chooser, &lines).len(), 5);
