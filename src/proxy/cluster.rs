@@ -128,7 +128,8 @@ impl Cluster {
 
     /// Whether a new client could be served.
     pub fn is_ready(&self) -> bool {
-        self.nodes.iter().any(|node| self.problem(node).is_none())
+        // A client can be sent to any usable node, so each of them must ask it for a login.
+        !self.refuses_remote_clients() && self.nodes.iter().any(|node| self.problem(node).is_none())
     }
 
     pub fn usability(&self, key: u64) -> Usability {

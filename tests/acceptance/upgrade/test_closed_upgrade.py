@@ -120,6 +120,23 @@ def test_first_proxy_is_unready_until_it_has_the_variable_or_the_cluster_a_passw
     assert proxy.connect(PASSWORD).call("GET", "k") == b"private"
 
 
+def test_proxy_is_unready_while_any_node_that_it_uses_lacks_the_password(lan):
+    start(lan)
+    proxy = HostedProxy(lan, lan.add_host())
+    proxy.start(wait=False)
+
+    def refusals():
+        return proxy.get("/readyz").text.count("DENIED")
+
+    for left, node in zip((3, 2, 1), lan.nodes, strict=True):
+        wait_for(f"{left} open nodes", lambda left=left: refusals() == left)
+        assert proxy.get("/readyz").status_code == 503
+        reload(node, password_file(node, PASSWORD))
+        node.credentials = [PASSWORD]
+    proxy.wait_ready()
+    assert proxy.connect(PASSWORD).call("GET", "k") == b"private"
+
+
 def test_variable_keeps_the_cluster_open_and_the_way_back(lan, old_bin):
     start(lan)
     with application(lan) as load:
