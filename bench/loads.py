@@ -14,7 +14,7 @@ from pathlib import Path
 from statistics import median
 
 import measures
-from servers import Failed, RaftkvHttp, RaftkvTls, Server, ask
+from servers import Failed, Raftkv, RaftkvHttp, RaftkvTls, Server, ask
 
 VALUE = "x" * 100
 TIMEOUT_SECONDS = 600
@@ -117,12 +117,13 @@ def lpop(server: Server, count: int) -> float:
 
 
 def rate_limit(server: Server, seconds: int) -> float:
-    """Spread 50 clients over all nodes. A single node also gets three generator processes."""
+    """Spread 50 clients over the nodes that accept writes. A single node also gets three generator processes."""
     sha = ask(server.leader(), "SCRIPT", "LOAD", RATE_LIMIT)
     flags = [f"-c {clients} --duration {seconds} EVALSHA {sha} 1 limit {10**12}" for clients in (17, 17, 16)]
     integer(server, "DEL", "limit")
+    endpoints = server.endpoints if isinstance(server, Raftkv) else [server.leader()]
     with ThreadPoolExecutor(3) as pool:
-        rate = sum(pool.map(benchmark, server.endpoints * 3, flags))
+        rate = sum(pool.map(benchmark, endpoints * 3, flags))
     if (count := integer(server, "INCRBY", "limit", "0")) < 0.95 * rate * 1000 * seconds:
         raise Failed(f"the script counted only {count} calls at a reported {rate:.1f} k/s")
     return rate
