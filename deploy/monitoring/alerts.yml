@@ -241,6 +241,17 @@ groups:
           summary: The continuous backup is more than 5 minutes behind.
           runbook_url: docs/MONITORING.md#raftkvbackupstale
 
+      - alert: RaftkvBackupMissing
+        # The age is absent until a backup's first report, so RaftkvBackupStale cannot fire.
+        expr: >-
+          max without (instance, pod) (raftkv_available) == 1
+          unless max without (instance, pod) (raftkv_backup_age_seconds)
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster has served for an hour, and no continuous backup has reported.
+          runbook_url: docs/MONITORING.md#raftkvbackupmissing
+
       - alert: RaftkvBackupGap
         expr: time() - max without (instance, pod) (raftkv_backup_gap_timestamp_seconds) < 3600
         labels: {severity: warning}

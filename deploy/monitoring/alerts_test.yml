@@ -396,6 +396,24 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'raftkv_available{cluster="bad",instance="a",pod="a"}', values: '1x40 0x5 1x40'}
+      - {series: 'raftkv_available{cluster="bad",instance="b",pod="b"}', values: '1x90'}
+      - {series: 'raftkv_available{cluster="good",instance="c",pod="c"}', values: '1x90'}
+      - {series: 'raftkv_backup_age_seconds{cluster="good",instance="c",pod="c"}', values: '30x90'}
+      - {series: 'raftkv_available{cluster="good",instance="lagging",pod="d"}', values: '1x90'}
+      - {series: 'raftkv_available{cluster="new",instance="e"}', values: '_x30 1x60'}
+      - {series: 'raftkv_available{cluster="unavailable",instance="f"}', values: '0x90'}
+    alert_rule_test:
+      - alertname: RaftkvBackupMissing
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {cluster: "bad", severity: warning}
+            exp_annotations:
+              summary: The cluster has served for an hour, and no continuous backup has reported.
+              runbook_url: docs/MONITORING.md#raftkvbackupmissing
+
+  - interval: 1m
+    input_series:
       - {series: 'raftkv_backup_gap_timestamp_seconds{cluster="bad",instance="a"}', values: '6000x130'}
       - {series: 'raftkv_backup_gap_timestamp_seconds{cluster="bad",instance="b"}', values: '60x130'}
       - {series: 'raftkv_backup_gap_timestamp_seconds{cluster="long-ago",instance="c"}', values: '60x130'}
