@@ -10,6 +10,7 @@ import inspect
 import logging
 import math
 import secrets
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,7 +19,7 @@ from typing import Any, Generic
 import redis
 from redis import exceptions
 
-from ._runtime import Event, Job, Runtime
+from ._runtime import Event, Job, Runtime, T
 
 log = logging.getLogger("raftkv")
 RETRY_S = 0.2
@@ -98,6 +99,8 @@ class Lease(Worker[Event]):
         super().__init__(runtime, key)
         self.ttl, self.ttl_ms = ttl, math.ceil(ttl * 1000)
         self.id = 1 + secrets.randbelow(2**53 - 1)
+        # Set when the first `stop` has revoked the lease, or has given up.
+        self.revoked: Event = runtime.event()
 
     async def renew_if(self, *condition: bytes | str | int) -> bool:
         keepalive = ("THEN", 3, "LEASE", "KEEPALIVE", self.id)
@@ -122,36 +125,31 @@ class Lease(Worker[Event]):
                             return
                     await self.runtime.sleep(RETRY_S)
 
-    def stop(self) -> Event:
-        """Revoke the lease in the background. The result is set when that has ended."""
-        done = self.runtime.event()
+    def stop(self) -> None:
+        """Revoke the lease in the background."""
 
         async def revoke() -> None:
             await self.revoke(self.ttl)
-            done.set()
+            self.revoked.set()
 
         self.stopped.set()
         self.runtime.spawn(revoke())
-        return done
 
     async def close(self) -> None:
-        await self.runtime.wait(self.stop(), GRACE_S)
+        self.stop()
+        await self.runtime.wait(self.revoked, GRACE_S)
 
-    def spawn_writer(self, job: Job) -> None:
+    async def write(self, job: Callable[[], Job]) -> None:
         """Run a job that creates the lease, which it may do after `stop` has tried to revoke it."""
-
-        async def write() -> None:
-            try:
-                await job
-            except asyncio.CancelledError:
-                # The event loop is shutting down, and waits for this task.
-                if self.stopped.is_set():
-                    await self.revoke(GRACE_S)
-                raise
+        try:
+            await job()
+        except asyncio.CancelledError:
+            # The event loop is shutting down, and waits for this task.
             if self.stopped.is_set():
-                await self.revoke(self.ttl)
-
-        self.runtime.spawn(write())
+                await self.revoke(GRACE_S)
+            raise
+        if self.stopped.is_set():
+            await self.revoke(self.ttl)
 
 
 class Hold(Lease[Event]):
@@ -169,6 +167,14 @@ class Hold(Lease[Event]):
     def time_left(self) -> float:
         # The margin allows for a server clock that runs faster.
         return self.renewed_at + 0.98 * self.ttl - time.monotonic()
+
+    async def run(self, deadline: float) -> None:
+        """This is one job up to the release, because the connection is closed between jobs."""
+        await self.write(lambda: self.take(deadline))
+        if self.token:
+            await self.keep_renewing()
+        if self.stopped.is_set() or not self.token:
+            await self.runtime.wait(self.revoked, GRACE_S)
 
     async def take(self, deadline: float) -> None:
         while not self.stopped.is_set():
@@ -266,7 +272,7 @@ class Holder(Generic[Event]):
             return False
         self._latest = hold
         try:
-            hold.spawn_writer(hold.take(deadline))
+            self._runtime.spawn(hold.run(deadline))
             await hold.start(None if timeout is None else deadline + GRACE_S - time.monotonic())
         except BaseException:
             self._mutex.release()
@@ -277,7 +283,6 @@ class Holder(Generic[Event]):
             await hold.close()
             return False
         self._hold = hold
-        self._runtime.spawn(hold.keep_renewing())
         self._runtime.spawn(hold.report_loss(self._on_lost))
         return True
 
@@ -325,7 +330,8 @@ class Entry(Lease[Event]):
     """
 
     async def register(self, value: str, timeout: float | None) -> None:
-        self.spawn_writer(self.keep_registered(encode(value)))
+        data = encode(value)
+        self.runtime.spawn(self.write(lambda: self.keep_registered(data)))
         try:
             await self.start(timeout)
         except BaseException:
@@ -373,7 +379,11 @@ class Copy(Worker[Event]):
         self.end = self.key + b"\0" if is_one_key else after_prefix
         self.on_change = on_change
         self.entries: dict[bytes, tuple[bytes, int]] = {}
+        # The keys whose entries may differ from `items`. Unlike a set, this keeps their order.
+        self.touched: dict[bytes, None] = {}
         self.items: dict[str, str] = {}
+        # Other threads must not see `items` while only a part of a change has been applied.
+        self.guard = threading.RLock()
         # Each change sets this event and replaces it.
         self.changed: Event = runtime.event()
         self.cancel: Callable[[], object] | None = None
@@ -394,10 +404,12 @@ class Copy(Worker[Event]):
         if self.cancel:
             self.cancel()
 
-    def current(self) -> dict[str, str]:
+    def read(self, reader: Callable[[dict[str, str]], T]) -> T:
+        """Pass the items to a function, which must not keep them."""
         if not self.settled.is_set():
             raise RuntimeError("the keys have not been read yet; call start() or use `with`")
-        return self.items
+        with self.guard:
+            return reader(self.items)
 
     async def next(self, last: dict[str, str] | None) -> dict[str, str] | None:
         """Wait until the items differ from `last`. Return None once the copy is closed."""
@@ -405,7 +417,7 @@ class Copy(Worker[Event]):
             changed = self.changed
             if self.stopped.is_set():
                 return None
-            if (items := self.current()) != last:
+            if (items := self.read(lambda now: None if now == last else now.copy())) is not None:
                 return items
             await self.runtime.wait(changed, None)
 
@@ -437,6 +449,7 @@ class Copy(Worker[Event]):
 
     async def load(self) -> tuple[int, int]:
         """Read all keys, and return the revisions of the first and the last page."""
+        self.touched |= dict.fromkeys(self.entries)
         self.entries = {}
         start, limit, revisions = self.key, PAGE_KEYS, list[int]()
         while True:
@@ -450,17 +463,20 @@ class Copy(Worker[Event]):
                 continue
             revisions.append(revision)
             self.entries.update((key, (value, written)) for key, value, written in page)
+            self.touched |= {key: None for key, _, _ in page}
             if len(page) < limit:
                 return revisions[0], revision
             start = page[-1][0] + b"\0"
 
     async def apply(self, kind: bytes, revision: int, key: bytes = b"", value: Any = b"") -> None:
         if kind == b"clear":
+            self.touched |= dict.fromkeys(self.entries)
             self.entries = {name: it for name, it in self.entries.items() if it[1] > revision}
             return
         old, written = self.entries.get(key, (b"", 0))
         if written >= revision or (self.end and key >= self.end):
             return
+        self.touched[key] = None
         if kind == b"set":
             self.entries[key] = (value, revision)
         elif kind == b"append" and written:
@@ -473,14 +489,25 @@ class Copy(Worker[Event]):
             self.entries.update((key, (value, written)) for key, value, written in page)
 
     async def publish(self) -> None:
-        skip = len(self.key)
-        items = {decode(key[skip:]): decode(value) for key, (value, _) in self.entries.items()}
-        if items != self.items or not self.settled.is_set():
-            self.items = items
+        touched, self.touched = self.touched, {}
+        edits: dict[str, str | None] = {}
+        for key in touched:
+            name, entry = decode(key[len(self.key) :]), self.entries.get(key)
+            value = decode(entry[0]) if entry else None
+            if value != self.items.get(name):
+                edits[name] = value
+        with self.guard:
+            for name, value in edits.items():
+                if value is None:
+                    del self.items[name]
+                else:
+                    self.items[name] = value
+        if edits or not self.settled.is_set():
             changed, self.changed = self.changed, self.runtime.event()
             changed.set()
             self.settled.set()
-            await notify(self.on_change, dict(items))
+            if self.on_change:
+                await notify(self.on_change, self.items.copy())
 
 
 class View(Generic[Event]):
@@ -492,10 +519,10 @@ class View(Generic[Event]):
     @property
     def items(self) -> dict[str, str]:
         """A new dictionary of the current values, by key without the prefix."""
-        return dict(self._copy.current())
+        return self._copy.read(dict.copy)
 
     def get(self, name: str, default: str | None = None) -> str | None:
-        return self._copy.current().get(name, default)
+        return self._copy.read(lambda items: items.get(name, default))
 
     @property
     def error(self) -> Exception | None:

@@ -190,6 +190,24 @@ def test_waiters_take_no_connection_of_the_application(raftkv, node):
     assert node.call("GET", "entered") == b"6"
 
 
+def test_acquisition_and_release_share_one_connection(raftkv, node, monkeypatch):
+    opened = []
+
+    def connect(self, original=redis.asyncio.Connection._connect):
+        opened.append(self)
+        return original(self)
+
+    async def scenario():
+        async with redis.asyncio.Redis(host=HOST, port=node.port) as client:
+            holder, rival = (raftkv.asyncio.Lock(client, "lock", LONG_TTL) for _ in range(2))
+            async with holder:
+                assert not await rival.try_acquire()
+
+    monkeypatch.setattr(redis.asyncio.Connection, "_connect", connect)
+    asyncio.run(scenario())
+    assert len(opened) == 2
+
+
 def test_lock_works_on_other_kinds_of_client(raftkv, node):
     single = redis.Redis(HOST, node.port, single_connection_client=True)
     blocking = redis.BlockingConnectionPool(1, host=HOST, port=node.port)
@@ -252,6 +270,41 @@ def test_config_is_consistent_if_keys_change_between_pages(raftkv, node, client,
     with raftkv.Config(client, "c:") as config:
         assert len(config.items) == 1498
         assert config.get("0000") == config.get("1400") == "v+"
+
+
+def test_config_decodes_only_what_has_changed(raftkv, node, client, monkeypatch):
+    node.pipeline(*(("SET", f"c:{number}", "old") for number in range(100)))
+    decoded = []
+
+    def decode(data, original=raftkv._core.decode):
+        decoded.append(data)
+        return original(data)
+
+    with raftkv.Config(client, "c:") as config:
+        changes = config.changes()
+        before = next(changes)
+        monkeypatch.setattr(raftkv._core, "decode", decode)
+        node.pipeline(("MULTI",), ("SET", "c:1", "new"), ("DEL", "c:2"), ("EXEC",))
+        after = next(changes)
+    assert b"old" not in decoded
+    assert (len(before), before["1"], len(after), after["1"]) == (100, "old", 99, "new")
+
+
+def test_config_drops_the_keys_that_are_gone_after_a_reload(raftkv, node, client, monkeypatch):
+    node.call("MSET", "c:kept", 1, "c:gone", 1)
+    edits = [("DEL", "c:gone")]
+
+    def execute(*command, original=redis.Redis.execute_command, **options):
+        if edits and "BLOCK" in command:
+            node.call(*edits.pop())
+            raise redis.ResponseError("COMPACTED")
+        return original(*command, **options)
+
+    monkeypatch.setattr(redis.Redis, "execute_command", execute)
+    with raftkv.Config(client, "c:") as config:
+        wait_for("the reload", lambda: config.items == {"kept": "1"})
+        node.call("FLUSHDB")
+        wait_for("the flush", lambda: config.items == {})
 
 
 @pytest.mark.slow
