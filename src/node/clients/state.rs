@@ -283,7 +283,8 @@ impl Clients {
         if let Some(client) = self.find(id)
             && let State::Parked(Obstacle::Barrier { commands }) = client.state
         {
-            client.barrier = Some((outcome, commands));
+            let covered = if outcome == Barrier::Abandoned { 1 } else { commands };
+            client.barrier = Some((outcome, covered));
             client.state = State::Parked(Obstacle::EarlierCommands);
             self.schedule_if_free(id);
         }

@@ -11,7 +11,7 @@
 
 use smallvec::SmallVec;
 
-use super::admission::{Admission, Condition, Modes, Verdict, Wait, is_watch};
+use super::admission::{Admission, Condition, Modes, Verdict, Wait};
 use super::resolved::{Resolved, resolve};
 use super::transaction::has_write;
 use super::{Frontend, access};
@@ -113,6 +113,7 @@ impl Frontend {
                 let mut rest = segment;
                 let wait = self.route_segment(backend, now, id, &mut rest, &mut condition, effects);
                 start += segment.len();
+                let waiting = start - rest.len()..start;
                 let obstacle = match wait {
                     None => continue,
                     Some(Wait::For(obstacle)) => {
@@ -121,10 +122,13 @@ impl Frontend {
                     }
                     Some(Wait::Barrier(reason)) => {
                         self.waits.barriers.begin(&mut self.data, backend, now, id, Some(reason));
-                        Obstacle::Barrier { commands: rest.len() }
+                        // A command after a long wait must not run on so old a read index.
+                        let later = &resolved[waiting.start - run.start..];
+                        let last = later.iter().position(Resolved::affects_later);
+                        Obstacle::Barrier { commands: last.map_or(later.len(), |last| last + 1) }
                     }
                 };
-                backend.clients.park(id, (batch, start - rest.len()..start), obstacle, effects);
+                backend.clients.park(id, (batch, waiting), obstacle, effects);
             }
         }
     }
@@ -200,11 +204,7 @@ impl Frontend {
 
 #[inline]
 fn share_segment(one: &Resolved<'_>, next: &Resolved<'_>) -> bool {
-    // Consecutive commands that unsubscribe, or that watch, share one read barrier.
-    !one.affects_later()
-        && (!next.has(Trait::AwaitsEarlier)
-            || [one, next].iter().all(|it| it.has(Trait::Unsubscribes))
-            || [one, next].iter().all(|it| it.command().is_some_and(is_watch)))
+    !one.affects_later() && !next.has(Trait::AwaitsEarlier)
 }
 
 /// Whether a run has a few small commands on data, and is not the end of a long pipeline.

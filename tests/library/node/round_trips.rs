@@ -247,3 +247,37 @@ fn watch_adds_no_round_trip_to_a_pipelined_read() {
         }
     }
 }
+
+#[test]
+fn a_barrier_covers_its_pipeline_up_to_a_command_that_may_wait() {
+    let (mut cluster, ids) = distant(3, Cluster::calm());
+    let cases: [(&[&str], u32); 4] = [
+        (&["WATCH a", "UNWATCH", "WATCH b", "GET b", "UNWATCH", "WATCH c", "UNWATCH"], 1),
+        (&["WATCH a", "UNWATCH", "ACL USERS", "ACL LIST"], 1),
+        (&["WATCH a", "WAIT 0 0", "UNWATCH"], 1),
+        (&["WATCH a", "WAIT 0 0", "WATCH b", "UNWATCH"], 2),
+    ];
+    for node in [ids[0], ids[1]] {
+        let client = client(&mut cluster, node);
+        for (pipeline, trips) in cases {
+            let [local, took] = [&["PING"], pipeline].map(|lines| {
+                let start = cluster.now();
+                ask(&mut cluster, client, lines);
+                cluster.now().since(start)
+            });
+            let difference = took.abs_diff(local + ROUND_TRIP * trips);
+            assert!(difference < ROUND_TRIP / 2, "{pipeline:?} on n{node}: {local:?}, {took:?}");
+        }
+    }
+}
+
+#[test]
+fn a_watch_under_an_earlier_barrier_sees_the_writes_of_its_own_pipeline() {
+    let (mut cluster, ids) = distant(3, Cluster::calm());
+    for node in ids {
+        let client = client(&mut cluster, node);
+        let round = ["WATCH n", "MULTI", "INCR n", "EXEC"];
+        let replies = ask(&mut cluster, client, &[round; 3].concat());
+        assert!(replies.chunks(4).all(|it| matches!(it[3], Value::Array(_))), "{replies:?}");
+    }
+}

@@ -104,7 +104,7 @@ impl Admission<'_> {
             Some(Reason::Safety)
         } else if lacks_memory() {
             Some(Reason::Refusal)
-        } else if is_watch(command) {
+        } else if command.name == "watch" {
             // A proxy repeats a watch with the revisions at which it started.
             (client.block.queued().is_none() && client.block.carried.is_none())
                 .then_some(Reason::Watch)
@@ -145,10 +145,6 @@ fn needs_current_state((command, args): CommandArgs<'_>) -> bool {
         || command.is_user_change(args)
         || command.has(Trait::ChangesMembership)
         || command.name == "raft|log"
-}
-
-pub fn is_watch(command: &Spec) -> bool {
-    command.name == "watch"
 }
 
 fn subscribes(command: &Spec) -> bool {

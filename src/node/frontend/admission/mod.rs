@@ -10,7 +10,6 @@
 mod barriers;
 mod condition;
 
-pub use barriers::is_watch;
 pub use condition::{Condition, Modes};
 
 use super::access;
