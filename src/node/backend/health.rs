@@ -6,8 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::Backend;
-use super::notes;
+use super::{Backend, notes};
 use crate::diagnosis::{FILES_LOST, FOREIGN_PEERS, HALTED, LAGGING, REPAIRING};
 use crate::kv::commands::server::fence;
 use crate::kv::panic_site::Site;
@@ -224,12 +223,8 @@ impl Backend {
                 notes::send(self, peer, &PeerNote::Yield(other), effects);
             }
             if shares_cache_keys {
-                notes::send(
-                    self,
-                    peer,
-                    &PeerNote::CacheKeys(self.config.cache_keys.clone()),
-                    effects,
-                );
+                let keys = self.config.cache_keys.clone();
+                notes::send(self, peer, &PeerNote::CacheKeys(keys), effects);
             }
         }
         self.review_repairs(effects);

@@ -84,7 +84,7 @@ impl Backend {
     /// Handles a chunk of the leader's snapshot. The last chunk makes this node a copy, because a
     /// restart may find the file. An earlier mark moves only when the snapshot is installed.
     pub fn receive_snapshot_chunk(&mut self, chunk: SnapshotChunk, effects: &mut Vec<Effect>) {
-        let is_copy = self.comparison.hashes.copied_at(self.replica.id()) > LogIndex::ZERO;
+        let is_copy = self.copied_at() > LogIndex::ZERO;
         if !is_copy && chunk.offset + chunk.bytes.len() as u64 == chunk.total {
             self.mark_copied(chunk.snapshot.index);
         }
@@ -104,13 +104,13 @@ impl Backend {
         let differing = self.contents_verdict().differing;
         let (raft, hashes) = (self.replica.raft(), &self.comparison.hashes);
         let own = hashes.contents(raft.id()).map(PeerNote::Contents);
-        for member in raft.membership().members().iter().filter(|it| raft.has_link(it.id)) {
-            own.iter().for_each(|note| notes::send(self, member.id, note, effects));
+        for member in self.linked_members() {
+            own.iter().for_each(|note| notes::send(self, member, note, effects));
             // A restarted copy needs its earlier hashes to see that a voter is already named.
-            let needs_reminder = differing.contains(&member.id)
-                || !differing.is_empty() && hashes.copied_at(member.id) > LogIndex::ZERO;
-            if let Some(note) = hashes.contents(member.id).filter(|_| needs_reminder) {
-                notes::send(self, member.id, &PeerNote::YourContents(note), effects);
+            let needs_reminder = differing.contains(&member)
+                || !differing.is_empty() && hashes.copied_at(member) > LogIndex::ZERO;
+            if let Some(note) = hashes.contents(member).filter(|_| needs_reminder) {
+                notes::send(self, member, &PeerNote::YourContents(note), effects);
             }
         }
         self.replica.raft_mut().set_contradicted(differing);

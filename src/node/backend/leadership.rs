@@ -69,15 +69,11 @@ impl Backend {
         let age_ms =
             self.priorities.changed_at.map_or(u64::MAX, |at| now.since(at).as_millis() as u64);
         let note = Priority { priority, is_fit, age_ms, unreachable_voters: unreachable.collect() };
-        self.broadcast(&PeerNote::Priority(note), effects);
-        self.priorities.record(now, self.replica.id(), priority, None);
-    }
-
-    fn broadcast(&self, note: &PeerNote<'_>, effects: &mut Vec<Effect>) {
-        let raft = self.replica.raft();
+        let note = PeerNote::Priority(note);
         for voter in raft.membership().voters().filter(|id| raft.has_link(*id)) {
-            notes::send(self, voter, note, effects);
+            notes::send(self, voter, &note, effects);
         }
+        self.priorities.record(now, self.replica.id(), priority, None);
     }
 
     pub fn receive_priority(&mut self, now: Instant, from: ServerId, note: Priority) {

@@ -31,9 +31,10 @@ use crate::config::Settings;
 use crate::kv::state::scope::Scope;
 use crate::limits;
 use crate::node::effect::Effect;
+use crate::proto::message::Message;
 use crate::proto::peer_note::PeerNote;
 use crate::raft::RoleName;
-use crate::types::{ClientId, Instant};
+use crate::types::{ClientId, Instant, ServerId};
 
 /// The components that serve requests. Each keeps its own state private.
 #[derive(Debug)]
@@ -60,6 +61,17 @@ pub struct Backend {
 }
 
 impl Backend {
+    #[inline]
+    pub fn send(&self, to: ServerId, message: Message, effects: &mut Vec<Effect>) {
+        self.members.send(&self.replica, to, message, effects);
+    }
+
+    /// The other members to which this node has a connection.
+    pub fn linked_members(&self) -> impl Iterator<Item = ServerId> {
+        let raft = self.replica.raft();
+        raft.membership().members().iter().map(|member| member.id).filter(|id| raft.has_link(*id))
+    }
+
     /// Whether this client's commands about clients and subscribers cover all nodes.
     pub fn has_cluster_view(&self, id: ClientId) -> bool {
         self.config.cluster_view || self.clients.is_proxied(id)
@@ -138,13 +150,8 @@ impl Backend {
     /// Adds to the history, and starts to measure a round trip to each peer. Runs once a second.
     pub fn sample(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let raft = self.replica.raft();
-        for member in raft
-            .membership()
-            .members()
-            .iter()
-            .filter(|it| raft.has_link(it.id) && !raft.is_recovering())
-        {
-            notes::send(self, member.id, &PeerNote::Ping(now.since(Instant::ZERO)), effects);
+        for member in self.linked_members().filter(|_| !raft.is_recovering()) {
+            notes::send(self, member, &PeerNote::Ping(now.since(Instant::ZERO)), effects);
         }
         let unix_ms = raft.clock.wall(now).map_or(0, |wall| wall.0);
         let sample = Sample::of(&self.metrics_from_totals(now), now, unix_ms);
@@ -158,7 +165,7 @@ impl Backend {
     /// clients.
     pub fn metrics(&self, now: Instant, blocked: usize) -> Metrics<'_> {
         let store = self.replica.store();
-        let databases = (0..limits::DATABASES)
+        let databases: Vec<_> = (0..limits::DATABASES)
             .zip(store.totals().databases)
             .map(|(database, (keys, expiring))| match keys == 0 || store.has_savepoint() {
                 true => (keys, expiring),
@@ -167,21 +174,16 @@ impl Backend {
                 }
             })
             .collect();
-        self.metrics_with(now, blocked, databases)
+        let mut metrics = self.metrics_from_totals(now);
+        metrics.clients.blocked = blocked;
+        metrics.store.keys = databases.iter().map(|(keys, _)| keys).sum();
+        metrics.store.databases = databases;
+        metrics
     }
 
     /// The metrics without key counts and blocked clients. It reads no keys, so it also works
     /// while the store is hidden.
     pub fn metrics_from_totals(&self, now: Instant) -> Metrics<'_> {
-        self.metrics_with(now, 0, Vec::new())
-    }
-
-    fn metrics_with(
-        &self,
-        now: Instant,
-        blocked: usize,
-        databases: Vec<(usize, usize)>,
-    ) -> Metrics<'_> {
         let (raft, totals) = (self.replica.raft(), self.replica.store().totals());
         let (channels, patterns) = self.subscriptions.subscribers().totals();
         let cache = &self.replica.store().cache;
@@ -196,14 +198,14 @@ impl Backend {
             process: self.telemetry.metrics(now),
             clients: ClientMetrics {
                 connected: self.clients.len(),
-                blocked,
+                blocked: 0,
                 channels,
                 patterns,
                 watches: self.subscriptions.watch_count(),
             },
             store: StoreMetrics {
-                keys: databases.iter().map(|(keys, _)| keys).sum(),
-                databases,
+                keys: 0,
+                databases: Vec::new(),
                 expiring_hashes: totals.expiring_hashes,
                 expiring: totals.expiring,
                 expired: totals.expired.saturating_sub(self.clients.stats.expired_baseline),

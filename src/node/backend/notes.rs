@@ -9,7 +9,7 @@ use crate::proto::proxy::LinkName;
 use crate::types::{Instant, ServerId};
 
 pub fn send(backend: &Backend, to: ServerId, note: &PeerNote<'_>, effects: &mut Vec<Effect>) {
-    backend.members.send(&backend.replica, to, note.to_message(), effects);
+    backend.send(to, note.to_message(), effects);
 }
 
 /// Sends every member's lag from the leader to its followers, so that any node can report it.
@@ -74,10 +74,10 @@ pub fn announce_audience(backend: &mut Backend, effects: &mut Vec<Effect>) {
 
 /// Tells every node which links of proxies replace earlier ones.
 fn announce_links(backend: &mut Backend, effects: &mut Vec<Effect>) {
-    let (names, raft) = (std::mem::take(&mut backend.clients.new_links), backend.replica.raft());
-    for member in raft.membership().members().iter().filter(|it| raft.has_link(it.id)) {
+    let names = std::mem::take(&mut backend.clients.new_links);
+    for member in backend.linked_members() {
         for chunk in names.chunks(limits::ADMIN_BYTES / 2 / size_of::<LinkName>()) {
-            send(backend, member.id, &PeerNote::Links(chunk), effects);
+            send(backend, member, &PeerNote::Links(chunk), effects);
         }
     }
     receive_links(backend, &names, effects);
@@ -89,8 +89,7 @@ pub fn receive_links(backend: &mut Backend, names: &[LinkName], effects: &mut Ve
     for name in names {
         for id in backend.clients.replaced_by(*name) {
             if backend.subscriptions.has(id) {
-                backend.subscriptions.leave(id);
-                backend.clients.cut_off(id, effects);
+                backend.subscriptions.cut_off(&mut backend.clients, id, effects);
             }
         }
     }

@@ -103,10 +103,7 @@ impl Clients {
         while !self.has_large_push_capacity() {
             let oldest = self.large.pushes.remove(0);
             let is_oldest = |it: &Unsent| std::ptr::eq(Arc::as_ptr(&it.push), oldest.as_ptr());
-            let readers: Vec<ClientId> = (self.iter_with_ids())
-                .filter(|(_, client)| client.outbox.large_pushes.iter().any(is_oldest))
-                .map(|(id, _)| id)
-                .collect();
+            let readers = self.select(|_, client| client.outbox.large_pushes.iter().any(is_oldest));
             let reason = "unread large messages fill limits.large_command_memory, and it has the \
                           oldest";
             readers.into_iter().for_each(|id| self.drop_listener(id, reason, effects));

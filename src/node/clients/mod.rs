@@ -471,6 +471,11 @@ impl Clients {
         })
     }
 
+    /// The IDs of the clients that `is_wanted` selects, in slot order.
+    pub fn select(&self, is_wanted: impl Fn(ClientId, &Client) -> bool) -> Vec<ClientId> {
+        self.iter_with_ids().filter(|(id, it)| is_wanted(*id, it)).map(|(id, _)| id).collect()
+    }
+
     /// Reserves the next slot in a client's reply order, and records the command if it is valid.
     /// Also returns the read index of the barrier that the command has passed, if any.
     #[inline(always)]

@@ -292,9 +292,7 @@ impl Clients {
 
     /// Releases all connections that wait for the end of a pause.
     pub fn end_pause(&mut self) {
-        let is_paused = |(_, client): &(_, &Client)| client.state == State::Parked(Obstacle::Pause);
-        let paused: Vec<_> = self.iter_with_ids().filter(is_paused).map(|(id, _)| id).collect();
-        for id in paused {
+        for id in self.select(|_, client| client.state == State::Parked(Obstacle::Pause)) {
             self.find(id).expect("it was just listed").state =
                 State::Parked(Obstacle::EarlierReads);
             self.schedule_if_free(id);

@@ -355,18 +355,15 @@ pub(super) fn deny(
 /// Closes the connections that the current users and settings no longer allow. A certificate that
 /// has not logged its holder in gets another try.
 pub(super) fn enforce(backend: &mut Backend, effects: &mut Vec<Effect>) {
-    let ids: Vec<_> = backend.clients.iter_with_ids().map(|(id, _)| id).collect();
-    let awaits_user = |client: &Client| {
+    let awaits_user = |_, client: &Client| {
         !matches!(client.login, Login::User(_))
             && client.certificate.is_some()
             && client.credentials.as_ref().is_none_or(|it| it.is_certificate())
     };
-    for id in &ids {
-        if backend.clients.get(*id).is_some_and(awaits_user) {
-            reset_login(backend, *id);
-        }
+    for id in backend.clients.select(awaits_user) {
+        reset_login(backend, id);
     }
-    enforce_on(backend, ids, effects);
+    enforce_on(backend, backend.clients.select(|_, _| true), effects);
 }
 
 fn enforce_on(
@@ -376,8 +373,7 @@ fn enforce_on(
 ) {
     for id in ids {
         if backend.clients.get(id).is_some_and(|client| is_revoked(backend, id, client)) {
-            backend.subscriptions.leave(id);
-            backend.clients.cut_off(id, effects);
+            backend.subscriptions.cut_off(&mut backend.clients, id, effects);
         }
     }
 }
@@ -395,8 +391,7 @@ fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
         _ if !is_authenticated(backend, client) => {
             client.reading + client.writing > 0 && client.login != Login::Rejected
                 || client.blocked_on().is_some()
-                || backend.subscriptions.has(id)
-                || backend.subscriptions.trackers().has(id)
+                || backend.subscriptions.is_listener(id)
         }
         Some(user) if user.is_enabled => !backend.subscriptions.are_permitted(id, user),
         _ => true,
@@ -453,10 +448,7 @@ pub(super) fn cut_off_early_listeners(backend: &mut Backend, effects: &mut Vec<E
     if subscriptions.is_empty() && !subscriptions.has_monitors() || !is_joining(backend) {
         return;
     }
-    let listens = |id: &ClientId| subscriptions.has(*id) || subscriptions.trackers().has(*id);
-    let ids: Vec<_> = backend.clients.iter_with_ids().map(|(id, _)| id).filter(listens).collect();
-    for id in ids {
-        backend.subscriptions.leave(id);
-        backend.clients.cut_off(id, effects);
+    for id in backend.clients.select(|id, _| subscriptions.is_listener(id)) {
+        backend.subscriptions.cut_off(&mut backend.clients, id, effects);
     }
 }

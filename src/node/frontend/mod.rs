@@ -192,10 +192,7 @@ impl Frontend {
     pub fn disconnect_listeners(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
         self.waits.cancel_all(backend, Cause::Unavailable, effects);
         backend.subscriptions.invalidate_caches(&mut backend.clients, effects);
-        let subscriptions = &backend.subscriptions;
-        let listens = |id: &ClientId| subscriptions.has(*id) || subscriptions.trackers().has(*id);
-        let ids = backend.clients.iter_with_ids().map(|(id, _)| id);
-        for id in ids.filter(listens).collect::<Vec<_>>() {
+        for id in backend.clients.select(|id, _| backend.subscriptions.is_listener(id)) {
             backend.clients.close(id, effects);
         }
     }

@@ -216,6 +216,12 @@ impl Subscriptions {
         self.remove_ended(Some(client));
     }
 
+    /// Ends all subscriptions of a client, and closes it immediately.
+    pub fn cut_off(&mut self, clients: &mut Clients, id: ClientId, effects: &mut Vec<Effect>) {
+        self.leave(id);
+        clients.cut_off(id, effects);
+    }
+
     /// `RESET`. Returns its reply, unless that must wait until its subscriptions have been removed.
     pub fn reset_client(&mut self, origin: Origin) -> Option<Reply> {
         self.leave(origin.client);

@@ -97,6 +97,11 @@ impl Subscriptions {
             || self.shard_subscribers.is_paused(client)
     }
 
+    /// Whether the client would miss pushes or invalidations if this node stopped sending them.
+    pub fn is_listener(&self, client: ClientId) -> bool {
+        self.has(client) || self.trackers.has(client)
+    }
+
     /// Whether the client listens to a channel or a pattern.
     pub fn is_subscriber(&self, client: ClientId) -> bool {
         self.subscribers.count(client) + self.shard_subscribers.count(client) > 0

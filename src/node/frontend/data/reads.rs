@@ -499,12 +499,7 @@ impl DataPath {
             let round = backend.replica.raft().confirmed_round();
             self.reads.round_confirmed(round);
             for (from, id, index) in self.reads.remote_confirmed(round) {
-                backend.members.send(
-                    &backend.replica,
-                    from,
-                    Message::ReadIndexResponse { id, index },
-                    effects,
-                );
+                backend.send(from, Message::ReadIndexResponse { id, index }, effects);
             }
         }
         if backend.snapshots.is_loading() || self.is_store_busy(&backend.replica) {
@@ -530,7 +525,7 @@ impl DataPath {
         if leader != backend.replica.id() {
             if self.reads.has_fresh() && backend.replica.raft().has_link(leader) {
                 let id = self.reads.ask(now);
-                backend.members.send(&backend.replica, leader, Message::ReadIndex { id }, effects);
+                backend.send(leader, Message::ReadIndex { id }, effects);
             }
             return;
         }
@@ -560,12 +555,7 @@ impl DataPath {
         for (from, id) in asked {
             let committed = backend.replica.raft().read_index_for(from).expect("just seen");
             let index = committed.max(backend.replica.expire_overdue(now));
-            backend.members.send(
-                &backend.replica,
-                from,
-                Message::ReadIndexResponse { id, index },
-                effects,
-            );
+            backend.send(from, Message::ReadIndexResponse { id, index }, effects);
         }
     }
 }

@@ -511,11 +511,6 @@ fn dispatch(
     if leader == backend.replica.id() {
         backend.replica.append_batch(now, payload);
     } else {
-        backend.members.send(
-            &backend.replica,
-            leader,
-            Message::Forward { batch: payload },
-            effects,
-        );
+        backend.send(leader, Message::Forward { batch: payload }, effects);
     }
 }

@@ -83,8 +83,7 @@ pub fn is_reachable(backend: &Backend, peer: ServerId) -> bool {
 }
 
 pub fn reachable_peers(backend: &Backend) -> Vec<ServerId> {
-    let members = backend.replica.raft().membership().members().iter().map(|member| member.id);
-    members.filter(|id| is_reachable(backend, *id)).collect()
+    backend.linked_members().filter(|id| backend.contacts.is_reachable(*id)).collect()
 }
 
 impl Census {

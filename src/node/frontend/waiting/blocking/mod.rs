@@ -456,9 +456,9 @@ impl Waiters {
     }
 
     pub(super) fn announce_changes(&mut self, backend: &Backend, effects: &mut Vec<Effect>) {
-        let (changes, raft) = (self.order.take_changes(), backend.replica.raft());
-        for member in raft.membership().members().iter().filter(|it| raft.has_link(it.id)) {
-            announce(backend, member.id, &changes, effects);
+        let changes = self.order.take_changes();
+        for member in backend.linked_members() {
+            announce(backend, member, &changes, effects);
         }
     }
 
