@@ -835,17 +835,14 @@ impl Clients {
         }
     }
 
-    /// One of the client's commands left its batch.
-    pub fn write_done(&mut self, id: ClientId) {
-        self.leave_batch(id, None);
+    /// Answers a command that leaves its batch without having been applied here.
+    pub fn fail_batched(&mut self, origin: Origin, reply: Reply, effects: &mut Vec<Effect>) {
+        self.leave_batch(origin.client, None);
+        self.answer(origin, reply, effects);
     }
 
-    /// One of the client's commands was applied in this entry.
-    pub fn write_applied(&mut self, id: ClientId, index: LogIndex) {
-        self.leave_batch(id, Some(index));
-    }
-
-    fn leave_batch(&mut self, id: ClientId, applied: Option<LogIndex>) {
+    /// One of the client's commands has left its batch, and was `applied` in this entry if at all.
+    pub fn leave_batch(&mut self, id: ClientId, applied: Option<LogIndex>) {
         if let Some(client) = self.find(id) {
             client.writing = client.writing.checked_sub(1).expect("each batched command counted");
             client.last_write = applied.unwrap_or(client.last_write);

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::gateway::{Gateway, withdrawn};
-use super::uploads::Uploader;
+use super::uploads::{Outgoing, Uploader};
 use crate::config::Settings;
 use crate::limits;
 use crate::node::backend::{Backend, notes};
@@ -129,12 +129,8 @@ impl Busy {
         }
         gateway.withdraw(|id| closed.contains(&id), clients, effects);
         if self.holds_writes {
-            uploader.refuse(
-                |it| closed.contains(&it.origin.client),
-                &withdrawn(),
-                clients,
-                effects,
-            );
+            let is_closed = |it: &Outgoing| closed.contains(&it.origin.client);
+            uploader.refuse(is_closed, &withdrawn(), clients, effects);
         }
         for id in closed {
             clients.take_parked(id);

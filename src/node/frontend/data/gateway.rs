@@ -17,15 +17,15 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::pending_reads::HeldReads;
-use crate::kv::dispatch::Spec;
+use crate::kv::dispatch::CommandArgs;
 use crate::kv::trial::has_script;
 use crate::limits::{self, scaled};
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::flow::{BulkLimit, WriteWindow};
-use crate::node::replies::{not_done, within};
+use crate::node::replies::{not_done, not_executed, within};
 use crate::proto::args::Args;
-use crate::proto::batch::{Batch, BatchBuilder, BatchCommand, BatchStatus};
+use crate::proto::batch::{Batch, BatchBuilder, BatchStatus};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::proto::reply::Reply;
 use crate::proto::upload::{self, UploadStep};
@@ -35,7 +35,7 @@ use crate::testing::{Mark, reached};
 use crate::types::{BatchSeq, Boot, ClientId, Instant, LogIndex};
 
 /// A batch that has no number yet.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 struct UnsentBatch {
     builder: BatchBuilder,
     origins: Vec<Origin>,
@@ -74,7 +74,7 @@ pub struct Pending {
 }
 
 /// All batches of this node's clients.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub struct Gateway {
     boot: Boot,
     id: Option<GatewayId>,
@@ -104,24 +104,7 @@ pub struct Gateway {
 impl Gateway {
     /// Creates the gateway of this boot. It has no ID until the node is admitted.
     pub fn new(boot: Boot) -> Gateway {
-        Gateway {
-            boot,
-            id: None,
-            open: None,
-            waiting: VecDeque::new(),
-            waiting_bytes: 0,
-            pending: VecDeque::new(),
-            pending_bytes: 0,
-            next_seq: BatchSeq(1),
-            must_resend: false,
-            gap_since: None,
-            sent: Instant::ZERO,
-            resends: 0,
-            took: Duration::ZERO,
-            applied_at: Instant::ZERO,
-            window: WriteWindow::default(),
-            failed_uploads: Vec::new(),
-        }
+        Gateway { boot, next_seq: BatchSeq(1), ..Gateway::default() }
     }
 
     /// Its ID, once this node has applied the entry that admitted it.
@@ -244,14 +227,9 @@ impl Gateway {
 
     /// Adds a write to the open batch, and returns whether it contains a script. Such a command has
     /// a batch to itself, so that no other shares its limits, its timestamp or its delay.
-    pub fn push_write(
-        &mut self,
-        now: Instant,
-        origin: Origin,
-        command: &'static Spec,
-        args: Args<'_>,
-    ) -> bool {
-        let is_script = has_script(BatchCommand { code: command.code, args });
+    pub fn push_write(&mut self, now: Instant, origin: Origin, call: CommandArgs<'_>) -> bool {
+        let (command, args) = call;
+        let is_script = has_script(command.logged(args));
         let is_full =
             |it: &UnsentBatch| it.bytes() >= self.window.chunk_bytes() || !it.builder.fits(&args);
         if self.open.as_ref().is_some_and(|it| is_script || it.is_script || is_full(it)) {
@@ -326,8 +304,7 @@ impl Gateway {
             for (position, (command, origin)) in commands.enumerate() {
                 if is_withdrawn(origin.client) {
                     removed.push(position);
-                    clients.write_done(origin.client);
-                    clients.answer(origin, withdrawn(), effects);
+                    clients.fail_batched(origin, withdrawn(), effects);
                 } else {
                     unsent.builder.push(command.code, &command.args);
                     unsent.origins.push(origin);
@@ -340,28 +317,14 @@ impl Gateway {
 
     /// Places a read after the writes now in the open batch. That batch is unsent, so it will be
     /// appended after every write that was acknowledged before the read arrived.
-    pub fn push_read(
-        &mut self,
-        now: Instant,
-        origin: Origin,
-        command: &'static Spec,
-        args: Args<'_>,
-    ) {
+    pub fn push_read(&mut self, now: Instant, origin: Origin, call: CommandArgs<'_>) {
         let unsent = self.open_batch(now);
         let position = unsent.builder.len();
-        unsent.reads.push(origin, command, args, position);
+        unsent.reads.push(origin, call, position);
     }
 
     fn open_batch(&mut self, now: Instant) -> &mut UnsentBatch {
-        self.open.get_or_insert_with(|| UnsentBatch {
-            builder: BatchBuilder::default(),
-            origins: Vec::new(),
-            reads: HeldReads::default(),
-            since: now,
-            open_until: None,
-            is_script: false,
-            upload: None,
-        })
+        self.open.get_or_insert_with(|| UnsentBatch { since: now, ..UnsentBatch::default() })
     }
 
     /// The entry whose durability the open batch may wait for: the `last` of the first call.
@@ -508,10 +471,8 @@ impl Gateway {
         effects: &mut Vec<Effect>,
     ) {
         while epoch == self.boot
-            && let Some(front) = self.pending.front()
-            && front.seq <= last_seq
+            && let Some(mut pending) = self.pending.pop_front_if(|it| it.seq <= last_seq)
         {
-            let mut pending = self.pending.pop_front().expect("just seen");
             self.pending_bytes -= pending.bytes();
             pending.answer_all(&overtaken_read(), &overtaken_write(), clients, effects);
         }
@@ -554,20 +515,17 @@ impl Gateway {
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
-        if self.open.as_ref().is_some_and(|unsent| now >= unsent.since.after(timeout)) {
+        let is_over = |unsent: &UnsentBatch| now >= unsent.since.after(timeout);
+        if self.open.as_ref().is_some_and(is_over) {
             self.end_batch();
         }
-        while let Some(front) = self.waiting.front()
-            && now >= front.since.after(timeout)
-        {
+        while let Some(unsent) = self.waiting.pop_front_if(|it| is_over(it)) {
             reached(Mark::UnnumberedTimedOut);
-            let unsent = self.waiting.pop_front().expect("just seen");
             self.waiting_bytes -= unsent.bytes();
             let reply = reply();
             self.failed_uploads.extend(unsent.upload.map(|number| (number, reply.clone())));
             for origin in unsent.origins.iter().copied().chain(unsent.reads.origins()) {
-                clients.write_done(origin.client);
-                clients.answer(origin, reply.clone(), effects);
+                clients.fail_batched(origin, reply.clone(), effects);
             }
         }
     }
@@ -657,28 +615,23 @@ impl Pending {
     ) {
         let reads = std::mem::take(&mut self.reads);
         for origin in reads.origins() {
-            clients.write_done(origin.client);
-            clients.answer(origin, read.clone(), effects);
+            clients.fail_batched(origin, read.clone(), effects);
         }
         for origin in std::mem::take(&mut self.origins) {
-            clients.write_done(origin.client);
             clients.remember_sender(origin.client);
             self.answered.push(origin);
-            clients.answer(origin, write.clone(), effects);
+            clients.fail_batched(origin, write.clone(), effects);
         }
     }
 }
 
 /// The error for a command that was not executed because this node left or rejoined the cluster.
 fn left_cluster() -> Reply {
-    let text = "CLUSTERDOWN this node left or rejoined the cluster; the command was not executed";
-    Reply::Error(text.into())
+    not_executed("this node left or rejoined the cluster")
 }
 
 pub(super) fn withdrawn() -> Reply {
-    let text = "CLUSTERDOWN the connection was closed while the command was waiting; the command \
-                was not executed";
-    Reply::Error(text.into())
+    not_executed("the connection was closed while the command was waiting")
 }
 
 /// The error for a write whose batch an installed snapshot covers.
@@ -690,9 +643,7 @@ fn overtaken_write() -> Reply {
 
 /// The error for a read in such a batch.
 fn overtaken_read() -> Reply {
-    let text = "CLUSTERDOWN this node was brought up to date by a snapshot; the command was not \
-                executed";
-    Reply::Error(text.into())
+    not_executed("this node was brought up to date by a snapshot")
 }
 
 /// The error for a write that may have been executed, or may still be.

@@ -119,7 +119,6 @@ impl Listings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::facts::ClientInfo;
     use crate::proto::args::push_arg;
     use crate::proto::reply::Protocol;
     use crate::types::{ClientId, Instant};
@@ -135,10 +134,7 @@ mod tests {
     }
 
     fn client(clients: &mut Clients) -> Origin {
-        let id = ClientId { slot: 0, generation: 1 };
-        let address = "127.0.0.1:1".parse().unwrap();
-        let info = ClientInfo { id: 1, address, local_address: address };
-        clients.arrive(Instant::ZERO, id, info);
+        let id = clients.arrive_at(0);
         clients.open_slot(id, None).0
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::kv::acl::User;
-use crate::kv::dispatch::Spec;
+use crate::kv::dispatch::logged::Owned;
 use crate::kv::dispatch::{Executor, Resume, Task, during};
 use crate::kv::rng::Rng;
 use crate::kv::script::Halt;
@@ -17,43 +17,20 @@ use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::subscriptions::Reachable;
 use crate::node::telemetry::slowlog::note_costly_read;
-use crate::proto::args::Args;
 use crate::types::Instant;
 
 #[derive(Debug)]
 pub struct LongRead {
     pub origin: Origin,
-    spec: &'static Spec,
-    count: u32,
-    encoded_args: Vec<u8>,
-    resume: Resume,
-    user: Option<Arc<User>>,
-    first_slice: Duration,
+    pub command: Owned,
+    pub resume: Resume,
+    pub user: Option<Arc<User>>,
+    pub first_slice: Duration,
     /// When its second slice began.
-    since: Option<Instant>,
+    pub since: Option<Instant>,
 }
 
 impl LongRead {
-    pub fn new(
-        origin: Origin,
-        spec: &'static Spec,
-        args: Args<'_>,
-        resume: Resume,
-        user: Option<Arc<User>>,
-        first_slice: Duration,
-    ) -> LongRead {
-        LongRead {
-            origin,
-            spec,
-            count: args.len() as u32,
-            encoded_args: args.encoded().to_vec(),
-            resume,
-            user,
-            first_slice,
-            since: None,
-        }
-    }
-
     /// Runs one slice. Returns the read if it needs another.
     pub fn advance(
         mut self,
@@ -73,18 +50,18 @@ impl LongRead {
         let took = self.first_slice + now.since(*self.since.get_or_insert(now));
         let context = backend.replica.read_context(now, rng);
         let until = context.store.work().until(backend.config.limits.turn_work);
-        let args = Args::new(self.count, &self.encoded_args);
+        let (spec, args) = (self.command.spec, self.command.args());
         let audience =
             Reachable { subscriptions: &backend.subscriptions, contacts: &backend.contacts };
         let executor = Executor::for_read(&TABLE, &context, until)
             .with_user(self.user.clone())
             .with_audience(&audience);
-        let run = || during(Task::Serve(args), || executor.run(self.spec, args, &mut self.resume));
+        let run = || during(Task::Serve(args), || executor.run(spec, args, &mut self.resume));
         let Some(reply) = context.store.within(self.origin.scope, run) else { return Some(self) };
         let reads = context.store.scripts.reads.take();
         backend.subscriptions.trackers_mut().note_script_reads(self.origin.client, reads);
-        note_costly_read(&mut backend.clients, self.origin, self.spec, args, took);
-        backend.clients.answer_read(self.origin, self.spec, reply, effects);
+        note_costly_read(&mut backend.clients, self.origin, spec, args, took);
+        backend.clients.answer_read(self.origin, spec, reply, effects);
         None
     }
 }

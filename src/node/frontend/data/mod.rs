@@ -100,7 +100,7 @@ impl DataPath {
     pub fn new(config: &Settings, boot: Boot, seed: u64) -> DataPath {
         DataPath {
             gateway: Gateway::new(boot),
-            uploader: Uploader::default(),
+            uploader: Uploader::new(),
             reads: Reads::new(boot, config.limits.turn_work),
             busy: Busy::default(),
             own_batch: None,
@@ -177,7 +177,7 @@ impl DataPath {
         backend: &mut Backend,
         now: Instant,
         origin: Origin,
-        call @ (command, args): CommandArgs<'_>,
+        call @ (command, _): CommandArgs<'_>,
         routing: &Routing,
         effects: &mut Vec<Effect>,
     ) {
@@ -187,7 +187,7 @@ impl DataPath {
             backend.telemetry.tracer.begin(now, origin, command);
             if routing.in_batch {
                 backend.clients.join_batch(origin, false);
-                self.gateway.push_read(now, origin, command, args);
+                self.gateway.push_read(now, origin, call);
             } else {
                 self.route_read(backend, now, origin, call, routing.barrier.is_some(), effects);
             }
@@ -277,7 +277,7 @@ impl DataPath {
             let wrapper = Logged::Scoped { scope, user: user.as_bytes(), inner: command.logged() };
             command.wrap(wrapper.header(&TABLE));
         }
-        self.uploader.start(backend, origin, command);
+        self.uploader.start(&mut backend.clients, backend.members.identity(), origin, command);
     }
 
     /// Continues the uploads, and frees those that were abandoned.
@@ -352,7 +352,7 @@ impl DataPath {
             || pending_reads::awaits_memory(backend.replica.store(), origin, command, args)
         {
             backend.clients.find(origin.client).into_iter().for_each(|it| it.reading += 1);
-            return self.reads.defer(now, origin, command, args);
+            return self.reads.defer(now, origin, (command, args));
         }
         let (mut responder, replica, _) = Responder::of(backend, &mut self.slow_reads, effects);
         responder.answer(origin, command, &replica.read_context(now, &self.rng), args);
@@ -394,12 +394,8 @@ impl DataPath {
         effects: &mut Vec<Effect>,
     ) -> bool {
         if is_exiting {
-            self.uploader.refuse(
-                |_| true,
-                &not_done(Duration::ZERO),
-                &mut backend.clients,
-                effects,
-            );
+            let reply = not_done(Duration::ZERO);
+            self.uploader.refuse(|_| true, &reply, &mut backend.clients, effects);
         }
         if !self.has_timeouts() {
             return false;
@@ -506,12 +502,8 @@ impl DataPath {
             || backend.replica.is_sequencing(now, commit_time)
             || backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica);
         if is_working || self.busy.is_tracking() {
-            self.busy.drop_writes_of_closed(
-                &mut self.gateway,
-                &mut self.uploader,
-                &mut backend.clients,
-                effects,
-            );
+            let DataPath { busy, gateway, uploader, .. } = self;
+            busy.drop_writes_of_closed(gateway, uploader, &mut backend.clients, effects);
             self.busy.track(backend, now, is_working, self.runs_script(&backend.replica), effects);
         }
     }
@@ -542,18 +534,12 @@ impl DataPath {
         if self.slow_reads.listings.is_empty() || self.is_store_busy(&backend.replica) {
             return;
         }
+        let (listings, clients) = (&mut self.slow_reads.listings, &mut backend.clients);
         if let Some(percent) = backend.snapshots.loading_percent() {
             // The state machine is incomplete while a snapshot is loading.
-            for origin in self.slow_reads.listings.abandon() {
-                backend.clients.answer(origin, loading(percent), effects);
-            }
+            listings.abandon().for_each(|origin| clients.answer(origin, loading(percent), effects));
         }
-        self.slow_reads.listings.advance(
-            backend.replica.store(),
-            now,
-            &mut backend.clients,
-            effects,
-        );
+        listings.advance(backend.replica.store(), now, clients, effects);
     }
 
     /// Refuses every read that takes several turns, because the node is stopping.

@@ -10,9 +10,9 @@ use super::long_read::LongRead;
 use crate::kv::acl;
 use crate::kv::commands::collections::blocking::may_end_wait;
 use crate::kv::commands::server::fence;
-use crate::kv::dispatch::{Executor, Task, during, prefetch_keys};
-use crate::kv::dispatch::{ReadContext, Spec};
-use crate::kv::dispatch::{Target, Trait};
+use crate::kv::dispatch::logged::Owned;
+use crate::kv::dispatch::{CommandArgs, Executor, ReadContext, Spec, Target, Task, Trait};
+use crate::kv::dispatch::{during, prefetch_keys};
 use crate::kv::engine::copy_memory::Copier;
 use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
@@ -55,13 +55,7 @@ struct HeldRead {
 
 impl HeldReads {
     /// Adds a read that follows `position` commands of its batch.
-    pub fn push(
-        &mut self,
-        origin: Origin,
-        command: &'static Spec,
-        args: Args<'_>,
-        position: usize,
-    ) {
+    pub fn push(&mut self, origin: Origin, (command, args): CommandArgs<'_>, position: usize) {
         let start = self.arena.len();
         self.arena.extend_from_slice(args.encoded());
         let (end, count) = (self.arena.len(), args.len() as u32);
@@ -120,14 +114,13 @@ impl HeldReads {
     /// move to `throttled`, if that is given.
     pub fn release(
         &self,
-        next: usize,
+        mut next: usize,
         position: usize,
         until: Until,
         context: &ReadContext<'_>,
         responder: &mut Responder<'_>,
         mut throttled: Option<&mut ThrottledReads>,
     ) -> usize {
-        let mut next = next;
         while self.is_due(next, position)
             && !context.store.work().is_over(until)
             && responder.slow_reads.current.is_none()
@@ -143,7 +136,7 @@ impl HeldReads {
                 && responder.clients.throttles_read(read.origin.client)
             {
                 let held = throttled.entry(read.origin.client).or_default();
-                held.push(read.origin, read.command, args, 0);
+                held.push(read.origin, (read.command, args), 0);
             } else if responder.clients.awaits(read.origin) {
                 if until != Until::UNLIMITED
                     && awaits_memory(context.store, read.origin, read.command, args)
@@ -244,11 +237,8 @@ impl<'a> Responder<'a> {
             if client.is_some_and(|client| client.login == Login::Rejected)
                 || user.zip(proof).is_some_and(|(user, proof)| !proof.holds_for(user))
             {
-                return self.clients.answer(
-                    origin,
-                    CommandError::WrongPassword.reply(),
-                    self.effects,
-                );
+                let reply = CommandError::WrongPassword.reply();
+                return self.clients.answer(origin, reply, self.effects);
             }
             let checker = acl::Context { table: &TABLE, store, scope: origin.scope };
             if let Err(denial) = checker.check_enabled(user, command, args) {
@@ -271,43 +261,37 @@ impl<'a> Responder<'a> {
             origin.scope.tracks_reads = true;
             trackers.note_read(origin.client, (command, args), [store.revision(); 2]);
         }
-        let is_long = command.has(Trait::ListsKeys) && context.store.stored() > limits::KEYS_SLICE;
-        let reply = match is_long {
-            true => self.slow_reads.listings.begin(origin, args),
-            false => {
-                let (until, mut resume) = (context.store.work().until(self.slice_work), None);
-                let (before, start) = (store.lookups(), store.work().until(0));
-                store.scripts.begin_command(&self.script_settings);
-                let audience =
-                    Reachable { subscriptions: self.subscriptions, contacts: self.contacts };
-                let executor = Executor::for_read(&TABLE, context, until)
-                    .with_user(user.cloned())
-                    .with_audience(&audience);
-                let reply = store.within(origin.scope, || executor.run(command, args, &mut resume));
-                self.clients.stats.count_lookups(before, context.store.lookups());
-                let took = store.work().costly_time(start);
-                if let Some(took) = took.filter(|_| reply.is_some()) {
-                    note_costly_read(self.clients, origin, command, args, took);
-                }
-                if reply.is_none() {
-                    let earlier = self.slow_reads.current.replace(LongRead::new(
-                        origin,
-                        command,
-                        args,
-                        resume,
-                        user.cloned(),
-                        took.unwrap_or_default(),
-                    ));
-                    assert!(earlier.is_none(), "no read starts during a long one");
-                } else if origin.scope.tracks_reads {
-                    let reads = store.scripts.reads.take();
-                    self.subscriptions.trackers_mut().note_script_reads(origin.client, reads);
-                }
-                reply
+        if command.has(Trait::ListsKeys) && store.stored() > limits::KEYS_SLICE {
+            if let Some(refusal) = self.slow_reads.listings.begin(origin, args) {
+                self.clients.answer_read(origin, command, refusal, self.effects);
             }
-        };
-        if let Some(reply) = reply {
-            self.clients.answer_read(origin, command, reply, self.effects);
+            return;
         }
+        let (until, mut resume) = (store.work().until(self.slice_work), None);
+        let (before, start) = (store.lookups(), store.work().until(0));
+        store.scripts.begin_command(&self.script_settings);
+        let audience = Reachable { subscriptions: self.subscriptions, contacts: self.contacts };
+        let executor = Executor::for_read(&TABLE, context, until)
+            .with_user(user.cloned())
+            .with_audience(&audience);
+        let reply = store.within(origin.scope, || executor.run(command, args, &mut resume));
+        self.clients.stats.count_lookups(before, store.lookups());
+        let took = store.work().costly_time(start);
+        let Some(reply) = reply else {
+            let (command, user) = (Owned::copy_of(command, args), user.cloned());
+            let first_slice = took.unwrap_or_default();
+            let read = LongRead { origin, command, resume, user, first_slice, since: None };
+            let earlier = self.slow_reads.current.replace(read);
+            assert!(earlier.is_none(), "no read starts during a long one");
+            return;
+        };
+        if let Some(took) = took {
+            note_costly_read(self.clients, origin, command, args, took);
+        }
+        if origin.scope.tracks_reads {
+            let reads = store.scripts.reads.take();
+            self.subscriptions.trackers_mut().note_script_reads(origin.client, reads);
+        }
+        self.clients.answer_read(origin, command, reply, self.effects);
     }
 }

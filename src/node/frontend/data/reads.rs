@@ -13,14 +13,13 @@ use std::time::Duration;
 
 use super::DataPath;
 use super::pending_reads::{HeldReads, Responder, ThrottledReads};
-use crate::kv::dispatch::{ReadContext, Spec};
+use crate::kv::dispatch::{CommandArgs, ReadContext};
 use crate::limits::{self, scaled};
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::not_done;
 use crate::node::telemetry::slowlog::Slowlog;
-use crate::proto::args::Args;
 use crate::proto::message::{Message, ReadId};
 use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
@@ -29,7 +28,7 @@ use crate::testing::{Mark, reached};
 use crate::types::{Boot, ClientId, ClusterTime, Instant, LogIndex, ReadRound, ServerId};
 
 /// The reads of one turn.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 struct Group {
     reads: HeldReads,
     since: Instant,
@@ -48,9 +47,10 @@ struct Group {
 }
 
 /// What a group waits for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum State {
     /// No read index has been requested yet.
+    #[default]
     Fresh,
     /// This node is the leader, and waits for a heartbeat round.
     Local { round: ReadRound, index: LogIndex },
@@ -74,16 +74,7 @@ const DUE: State = State::Confirmed(LogIndex::ZERO);
 
 impl Group {
     fn new(now: Instant, state: State) -> Group {
-        Group {
-            reads: HeldReads::default(),
-            since: now,
-            progressed: now,
-            state,
-            next: 0,
-            asked_from: None,
-            is_in_part: false,
-            barrier: 0,
-        }
+        Group { since: now, progressed: now, state, ..Group::default() }
     }
 
     /// Whether it can be answered now.
@@ -93,7 +84,7 @@ impl Group {
 }
 
 /// All pending reads.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub struct Reads {
     boot: Boot,
     /// See [`limits::TURN_WORK`].
@@ -121,21 +112,7 @@ pub struct Reads {
 
 impl Reads {
     pub fn new(boot: Boot, turn_work: u64) -> Reads {
-        Reads {
-            boot,
-            turn_work,
-            next_number: 1,
-            open_group: None,
-            deferred: None,
-            is_cut_short: false,
-            groups: VecDeque::new(),
-            bytes: 0,
-            throttled: ThrottledReads::new(),
-            early: Vec::new(),
-            remote: VecDeque::new(),
-            last_barrier: 0,
-            ended_barriers: VecDeque::new(),
-        }
+        Reads { boot, turn_work, next_number: 1, ..Reads::default() }
     }
 
     /// Whether more reads may be accepted.
@@ -173,9 +150,9 @@ impl Reads {
         now: Instant,
         leased: Option<LogIndex>,
         origin: Origin,
-        (command, args): (&'static Spec, Args<'_>),
+        call: CommandArgs<'_>,
     ) {
-        self.join_group(now, leased).reads.push(origin, command, args, 0);
+        self.join_group(now, leased).reads.push(origin, call, 0);
     }
 
     fn join_group(&mut self, now: Instant, leased: Option<LogIndex>) -> &mut Group {
@@ -209,10 +186,9 @@ impl Reads {
     }
 
     /// Defers a read that only lacks budget in this turn.
-    pub fn defer(&mut self, now: Instant, origin: Origin, command: &'static Spec, args: Args<'_>) {
+    pub fn defer(&mut self, now: Instant, origin: Origin, call: CommandArgs<'_>) {
         reached(Mark::ReadPutOff);
-        let group = self.deferred.get_or_insert_with(|| Group::new(now, DUE));
-        group.reads.push(origin, command, args, 0);
+        self.deferred.get_or_insert_with(|| Group::new(now, DUE)).reads.push(origin, call, 0);
     }
 
     /// Queues this turn's groups. Deferred reads overtake unconfirmed groups, but not ready ones:
@@ -249,11 +225,13 @@ impl Reads {
         self.groups.iter().any(|group| group.state == State::Fresh)
     }
 
-    /// On the leader, assigns a heartbeat round to all fresh groups.
-    pub fn wait_for_round(&mut self, round: ReadRound, index: LogIndex) {
+    /// On the leader, assigns a heartbeat round to all fresh groups and to the followers' new requests.
+    fn wait_for_round(&mut self, round: ReadRound, index: LogIndex) {
         for group in self.groups.iter_mut().filter(|group| group.state == State::Fresh) {
             group.state = State::Local { round, index };
         }
+        let early = self.early.drain(..);
+        self.remote.extend(early.map(|(from, id)| RemoteRead { from, id, round, index }));
     }
 
     /// On a follower, returns the ID of one read index request for all fresh groups.
@@ -400,7 +378,7 @@ impl Reads {
             if group.barrier > 0 {
                 self.ended_barriers.push_back((group.barrier, Barrier::Failed));
             }
-            let reply: Reply = not_done(timeout);
+            let reply = not_done(timeout);
             for origin in group.reads.origins().skip(group.next) {
                 clients.answer(origin, reply.clone(), effects);
             }
@@ -441,28 +419,6 @@ impl Reads {
         }
     }
 
-    /// Removes and returns the new requests of the followers that `holds` selects.
-    fn take_early(&mut self, holds: impl Fn(ServerId) -> bool) -> Vec<(ServerId, ReadId)> {
-        self.early.extract_if(.., |(from, _)| holds(*from)).collect()
-    }
-
-    /// Whether a follower's request has no round yet.
-    pub fn has_early(&self) -> bool {
-        !self.early.is_empty()
-    }
-
-    /// Assigns a round to the followers' new requests.
-    pub fn remote_wait_for_round(&mut self, round: ReadRound, index: LogIndex) {
-        let early = self.early.drain(..);
-        self.remote.extend(early.map(|(from, id)| RemoteRead { from, id, round, index }));
-    }
-
-    /// Removes and returns the followers' requests that the rounds up to `round` confirm.
-    pub fn remote_confirmed(&mut self, round: ReadRound) -> Vec<(ServerId, ReadId, LogIndex)> {
-        let count = self.remote.iter().take_while(|read| read.round <= round).count();
-        self.remote.drain(..count).map(|read| (read.from, read.id, read.index)).collect()
-    }
-
     /// Drops the followers' requests after a change of leader or term. The followers ask again.
     pub fn forget_remote(&mut self) {
         if !self.early.is_empty() || !self.remote.is_empty() {
@@ -498,7 +454,9 @@ impl DataPath {
         if backend.replica.raft().is_leader() {
             let round = backend.replica.raft().confirmed_round();
             self.reads.round_confirmed(round);
-            for (from, id, index) in self.reads.remote_confirmed(round) {
+            while let Some(RemoteRead { from, id, index, .. }) =
+                self.reads.remote.pop_front_if(|read| read.round <= round)
+            {
                 backend.send(from, Message::ReadIndexResponse { id, index }, effects);
             }
         }
@@ -532,30 +490,22 @@ impl DataPath {
         if backend.replica.is_expiry_blocked(now) {
             return;
         }
-        if self.reads.has_early() {
-            self.answer_at_once(backend, now, effects);
-        }
-        if !self.reads.has_fresh() && !self.reads.has_early() {
+        // Some of the followers' requests need no round.
+        self.reads.early.retain(|&(from, id)| {
+            let Some(committed) = backend.replica.raft().read_index_for(from) else { return true };
+            let index = committed.max(backend.replica.expire_overdue(now));
+            backend.send(from, Message::ReadIndexResponse { id, index }, effects);
+            false
+        });
+        if !self.reads.has_fresh() && self.reads.early.is_empty() {
             return;
         }
         match backend.replica.raft_mut().request_read() {
             Some((round, index)) => {
                 let index = index.max(backend.replica.expire_overdue(now));
                 self.reads.wait_for_round(round, index);
-                self.reads.remote_wait_for_round(round, index);
             }
             None => reached(Mark::EarlyRead),
-        }
-    }
-
-    /// Answers the followers' requests that need no round.
-    fn answer_at_once(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
-        let raft = backend.replica.raft();
-        let asked = self.reads.take_early(|from| raft.read_index_for(from).is_some());
-        for (from, id) in asked {
-            let committed = backend.replica.raft().read_index_for(from).expect("just seen");
-            let index = committed.max(backend.replica.expire_overdue(now));
-            backend.send(from, Message::ReadIndexResponse { id, index }, effects);
         }
     }
 }

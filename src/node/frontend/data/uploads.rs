@@ -109,7 +109,7 @@ fn is_refused_by_mirror(command: BatchCommand<'_>) -> bool {
     }
 }
 
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub struct Uploader {
     /// The first one that can take a part gets the next, and then moves to the end.
     queue: VecDeque<Outgoing>,
@@ -125,21 +125,12 @@ pub struct Uploader {
     pub unsplit_bytes: usize,
 }
 
-impl Default for Uploader {
-    fn default() -> Uploader {
-        Uploader {
-            queue: VecDeque::new(),
-            bytes: 0,
-            last_number: UPKEEP,
-            sent_at: Instant::ZERO,
-            failure: None,
-            heard: BTreeMap::new(),
-            unsplit_bytes: scaled(limits::UNSPLIT_COMMAND_BYTES),
-        }
-    }
-}
-
 impl Uploader {
+    pub fn new() -> Uploader {
+        let unsplit_bytes = scaled(limits::UNSPLIT_COMMAND_BYTES);
+        Uploader { last_number: UPKEEP, unsplit_bytes, ..Uploader::default() }
+    }
+
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()
@@ -167,8 +158,14 @@ impl Uploader {
     }
 
     /// Takes a command in the form in which the log would carry it.
-    pub(super) fn start(&mut self, backend: &mut Backend, origin: Origin, command: Owned) {
-        let (Identity { server, nonce, .. }, args) = (backend.members.identity(), command.args());
+    pub(super) fn start(
+        &mut self,
+        clients: &mut Clients,
+        own: Identity,
+        origin: Origin,
+        command: Owned,
+    ) {
+        let (Identity { server, nonce, .. }, args) = (own, command.args());
         self.last_number += 1;
         let head = Head {
             id: UploadId { server, nonce, number: self.last_number },
@@ -179,7 +176,7 @@ impl Uploader {
         let (grows, has_script) = (TABLE.grows(command.spec, args), has_script(command.logged()));
         self.bytes += head.total_bytes;
         self.queue.push_back(Outgoing { origin, head, command, grows, has_script, sent_bytes: 0 });
-        backend.clients.find(origin.client).into_iter().for_each(|it| it.is_uploading = true);
+        clients.find(origin.client).into_iter().for_each(|it| it.is_uploading = true);
     }
 
     fn take(
@@ -202,8 +199,7 @@ impl Uploader {
         effects: &mut Vec<Effect>,
     ) {
         while let Some(Outgoing { origin, .. }) = self.take(clients, &is_meant) {
-            clients.write_done(origin.client);
-            clients.answer(origin, reply.clone(), effects);
+            clients.fail_batched(origin, reply.clone(), effects);
         }
     }
 
@@ -257,18 +253,17 @@ impl Uploader {
         let is_too_large =
             |it: &Outgoing| it.head.total_bytes > sizes.command_bytes + limits::KEY_BYTES;
         if !replay.is_behind() && self.queue.iter().any(is_too_large) {
-            self.refuse(
-                is_too_large,
-                &Reply::Error(sizes.command_error().into()),
-                clients,
-                effects,
-            );
+            let reply = Reply::Error(sizes.command_error().into());
+            self.refuse(is_too_large, &reply, clients, effects);
         }
         if replica.raft().growth_refusal() == Some(GrowthRefusal::Disk) {
             self.spare_reserve(replica, clients, effects);
         }
         if is_paused {
-            self.drop_those_of_closed(clients, effects);
+            // As for any paused command, a client that leaves takes its write back.
+            let senders = self.origins().map(|origin| origin.client);
+            let closed: Vec<_> = senders.filter(|id| clients.get(*id).is_none()).collect();
+            self.refuse(|it| closed.contains(&it.origin.client), &withdrawn(), clients, effects);
         } else {
             self.run_complete(gateway, backend, now, effects);
         }
@@ -284,13 +279,6 @@ impl Uploader {
         }
     }
 
-    /// As for any paused command, a client that leaves takes its write back.
-    fn drop_those_of_closed(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
-        let senders = self.origins().map(|origin| origin.client);
-        let closed: Vec<_> = senders.filter(|id| clients.get(*id).is_none()).collect();
-        self.refuse(|it| closed.contains(&it.origin.client), &withdrawn(), clients, effects);
-    }
-
     /// Sends the last step of each upload whose parts have all been applied.
     fn run_complete(
         &mut self,
@@ -304,8 +292,7 @@ impl Uploader {
         while let Some(upload) = self.take(&mut backend.clients, is_complete) {
             let Outgoing { origin, head, ref command, grows, has_script, .. } = upload;
             if let Some(reply) = upload.refusal(backend) {
-                backend.clients.write_done(origin.client);
-                backend.clients.answer(origin, reply, effects);
+                backend.clients.fail_batched(origin, reply, effects);
                 continue;
             }
             // The leader cannot examine the command when it appends this step.
@@ -325,12 +312,8 @@ impl Uploader {
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
-        self.refuse(
-            |it| it.grows || it.has_script,
-            &refusal(GrowthRefusal::Disk),
-            clients,
-            effects,
-        );
+        let may_grow = |it: &Outgoing| it.grows || it.has_script;
+        self.refuse(may_grow, &refusal(GrowthRefusal::Disk), clients, effects);
         let fits = |bytes: usize| {
             bytes < limits::LOG_SCARCE_BYTES as usize && replica.raft().has_space_for(bytes)
         };

@@ -22,24 +22,22 @@ use crate::kv::state::dedup::Verdict;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::uploads::Uploaded;
 use crate::kv::table::TABLE;
-use crate::kv::trial::Growth;
-use crate::kv::trial::has_script;
+use crate::kv::trial::{Growth, has_script};
 use crate::limits;
 use crate::node::backend::Backend;
-use crate::node::clients::Clients;
-use crate::node::clients::{Client, Login, Origin};
+use crate::node::clients::{Client, Clients, Login, Origin};
 use crate::node::effect::Effect;
 use crate::node::replica::{BatchObserver, Executed, Replica};
 use crate::node::replies::{not_executed, refusal};
 use crate::node::subscriptions::Reachable;
 use crate::node::telemetry::latencies::{Latencies, Took};
-use crate::node::telemetry::slowlog::shortened;
+use crate::node::telemetry::slowlog::{Slowlog, shortened};
 use crate::proto::batch::{ACL_CODE, Batch, BatchCommand, BatchStatus};
 use crate::proto::message::{GatewayId, GrowthRefusal, Message};
 use crate::proto::snapshot::SnapshotHeader;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
-use crate::types::{ClientId, ClusterTime, Identity, Instant, LogIndex, ServerId};
+use crate::types::{ClientId, ClusterTime, Identity, Instant, ServerId};
 
 /// A batch from this node's clients that is being applied.
 #[derive(Debug)]
@@ -86,14 +84,8 @@ impl BatchObserver for Answering<'_> {
         let OwnBatch { pending: Pending { reads, .. }, next_read, began, .. } = self.own;
         if reads.is_due(*next_read, position) {
             let context = replica.read_context(self.now, self.rng);
-            *next_read = reads.release(
-                *next_read,
-                position,
-                self.until,
-                &context,
-                &mut self.responder,
-                None,
-            );
+            let responder = &mut self.responder;
+            *next_read = reads.release(*next_read, position, self.until, &context, responder, None);
             if reads.is_due(*next_read, position) || self.responder.slow_reads.current.is_some() {
                 return false;
             }
@@ -171,13 +163,10 @@ impl DataPath {
                 (wrapped.spec, wrapped.args())
             }
         };
-        let is_script = self.gateway.push_write(now, origin, command, args);
+        let is_script = self.gateway.push_write(now, origin, (command, args));
         // Keys are evicted only between batches.
-        if Growth::is_unpredictable(
-            command.logged(args),
-            backend.replica.store(),
-            &mut self.has_moved_keys,
-        ) {
+        let store = backend.replica.store();
+        if Growth::is_unpredictable(command.logged(args), store, &mut self.has_moved_keys) {
             self.gateway.end_batch();
             self.has_moved_keys = false;
         }
@@ -220,8 +209,7 @@ impl DataPath {
         };
         let is_finished = replica.run_batch(batch, position, until, &mut answering);
         if let Some(own) = self.own_batch.take_if(|_| is_finished) {
-            let index = backend.replica.machine().last_applied();
-            end_own(backend, now, index, batch, own);
+            end_own(backend, now, batch, own);
         }
         is_finished
     }
@@ -423,26 +411,20 @@ fn begin_own(
         let is_whole = batch.standing == BatchStatus::Whole;
         reached(if is_whole { Mark::GivenUpTookEffect } else { Mark::EmptiedTookEffect });
     }
-    let refused = match batch.standing {
-        BatchStatus::Whole | BatchStatus::GivenUp => None,
-        BatchStatus::RefusedDisk => Some(GrowthRefusal::Disk),
-        BatchStatus::RefusedMemory => Some(GrowthRefusal::Memory),
+    let reply = match batch.standing {
+        BatchStatus::Whole | BatchStatus::GivenUp => return,
+        BatchStatus::RefusedDisk => refusal(GrowthRefusal::Disk),
+        BatchStatus::RefusedMemory => refusal(GrowthRefusal::Memory),
     };
-    if let Some(refused) = refused {
-        uploader.refuse(
-            |it| Some(it.head.id.number) == pending.upload,
-            &refusal(refused),
-            clients,
-            effects,
-        );
-        for origin in &pending.origins {
-            clients.answer(*origin, refusal(refused), effects);
-        }
+    uploader.refuse(|it| Some(it.head.id.number) == pending.upload, &reply, clients, effects);
+    for origin in &pending.origins {
+        clients.answer(*origin, reply.clone(), effects);
     }
 }
 
 /// Records the latency of a fully answered batch, and updates its clients.
-fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_>, own: OwnBatch) {
+fn end_own(backend: &mut Backend, now: Instant, batch: Batch<'_>, own: OwnBatch) {
+    let index = backend.replica.machine().last_applied();
     let Pending { payload, origins, reads, since, is_script, script_time, .. } = own.pending;
     let mut costly = own.costly;
     if !script_time.is_zero() {
@@ -458,24 +440,24 @@ fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_
     let sent = (is_script && !batch.is_empty()).then(|| Batch::decode_again(&payload)).flatten();
     let batch = sent.unwrap_or(batch);
     let commands = batch.commands().map(|it| own.uploaded.as_ref().map_or(it, Uploaded::command));
-    note_slow_batch(backend, took, estimate, commands, &origins, costly);
     let slowlog = backend.telemetry.slowlog();
+    note_slow_batch(slowlog, &backend.clients, took, estimate, commands, &origins, costly);
     reads.note_time(took, estimate, &mut backend.clients, slowlog);
     for origin in origins.iter().copied().chain(reads.origins()) {
-        backend.clients.write_applied(origin.client, index);
+        backend.clients.leave_batch(origin.client, Some(index));
     }
 }
 
 /// Adds a slow batch to the slow log: the commands that caused the delay, or else all of them.
 fn note_slow_batch<'a>(
-    backend: &mut Backend,
+    slowlog: &mut Slowlog,
+    clients: &Clients,
     took: Duration,
     at: ClusterTime,
     commands: impl Iterator<Item = BatchCommand<'a>>,
     origins: &[Origin],
     mut costly: Vec<(usize, Duration)>,
 ) {
-    let slowlog = backend.telemetry.slowlog();
     costly.retain(|(_, time)| slowlog.is_cause(*time));
     if !slowlog.is_slow(took) && costly.is_empty() {
         return;
@@ -488,14 +470,14 @@ fn note_slow_batch<'a>(
             continue;
         };
         if costly.is_empty() {
-            slowlog.note(at, took, *origin, (command, sent.args), &backend.clients);
+            slowlog.note(at, took, *origin, (command, sent.args), clients);
         } else if let Some((_, time)) = costly.iter().find(|(at, _)| *at == position) {
             slowlog.note_cause(
                 at,
                 took.max(*time),
                 *origin,
                 shortened(command, sent.args),
-                &backend.clients,
+                clients,
             );
         }
     }
