@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Clients;
 use crate::kv::state::history::{ChangeKind, History, Position};
+use crate::kv::state::scope::qualify;
 use crate::types::ClientId;
 
 /// The clients that watch each missing key.
@@ -20,14 +21,6 @@ pub struct AbsentKeys {
 }
 
 impl AbsentKeys {
-    pub fn is_empty(&self) -> bool {
-        self.watchers.is_empty()
-    }
-
-    pub fn watch(&mut self, key: &[u8], client: ClientId) {
-        self.watchers.entry(key.into()).or_default().insert(client);
-    }
-
     /// Removes a client's watch on `key`.
     pub fn end(&mut self, key: &[u8], client: ClientId) {
         if let Some(watchers) = self.watchers.get_mut(key) {
@@ -38,43 +31,51 @@ impl AbsentKeys {
         }
     }
 
-    /// Ignores the changes so far.
-    pub fn skip(&mut self, history: &History) {
-        self.position = history.end();
+    pub fn clients(&self) -> impl Iterator<Item = ClientId> {
+        self.watchers.values().flatten().copied()
+    }
+}
+
+impl Clients {
+    /// Records that `id` watches a key that does not exist.
+    pub fn watch_absent(&mut self, key: &[u8], id: ClientId) {
+        self.absent.watchers.entry(key.into()).or_default().insert(id);
     }
 
-    /// Invalidates the watches on keys that were created since the last call.
-    pub fn feed(&mut self, history: &History, clients: &mut Clients) {
-        let mut position = std::mem::replace(&mut self.position, history.end());
+    pub fn watches_absent_keys(&self) -> bool {
+        !self.absent.watchers.is_empty()
+    }
+
+    /// Invalidates the watches on missing keys that were created since the last call.
+    #[inline(always)]
+    pub fn check_absent_keys(&mut self, history: &History) {
+        let from = std::mem::replace(&mut self.absent.position, history.end());
+        if self.watches_absent_keys() {
+            self.find_creations(history, from);
+        }
+    }
+
+    fn find_creations(&mut self, history: &History, mut position: Position) {
         if !history.has(position) {
             // The history has dropped changes, so any key may have been created.
-            return self.change_all(clients);
+            return self.reset_absent_keys(history);
         }
         while let Some((change, detail)) = history.next_detailed(&mut position) {
             // A deleted or expired key either existed, or had already expired when it was watched.
-            let comes = matches!(change.kind, ChangeKind::Set | ChangeKind::Appended);
-            if comes
-                && let Some(watchers) = self
-                    .watchers
-                    .remove(&*crate::kv::state::scope::qualify(detail.database, change.key))
+            if matches!(change.kind, ChangeKind::Set | ChangeKind::Appended)
+                && let Some(watchers) =
+                    self.absent.watchers.remove(&*qualify(detail.database, change.key))
             {
-                watchers.into_iter().for_each(|client| clients.watched_key_changed(client));
+                watchers.into_iter().for_each(|id| self.watched_key_changed(id));
             }
         }
     }
 
-    /// Invalidates all watches after the state was replaced: any key may have existed meanwhile.
-    pub fn reset(&mut self, history: &History, clients: &mut Clients) {
-        self.position = history.end();
-        self.change_all(clients);
-    }
-
-    fn change_all(&mut self, clients: &mut Clients) {
-        let watchers = std::mem::take(&mut self.watchers).into_values().flatten();
-        watchers.for_each(|client| clients.watched_key_changed(client));
-    }
-
-    pub fn clients(&self) -> impl Iterator<Item = ClientId> {
-        self.watchers.values().flatten().copied()
+    /// Invalidates all watches, as after a snapshot has replaced the state: any key may have existed
+    /// meanwhile.
+    pub fn reset_absent_keys(&mut self, history: &History) {
+        self.absent.position = history.end();
+        let watchers = std::mem::take(&mut self.absent.watchers).into_values().flatten();
+        watchers.for_each(|id| self.watched_key_changed(id));
     }
 }

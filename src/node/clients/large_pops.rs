@@ -100,7 +100,7 @@ impl Clients {
         let is_grant = |it: &mut Reservation| it.client == id && it.slot.is_none();
         let is_granted = self.pops.reservations.extract_if(.., is_grant).count() > 0;
         self.release_pops();
-        let slot = self.get(id).map(|it| it.oldest() + it.outbox.slots.len() as u64);
+        let slot = self.get(id).map(|it| it.outbox.next_slot());
         let budget = self.large_budget();
         // The estimate for a transaction counts the same element for each of its pops.
         let bytes = bytes.min(budget.max(scaled(limits::LARGE_VALUE_BYTES)));

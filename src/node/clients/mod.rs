@@ -46,7 +46,6 @@ use crate::kv::abandoned::{Abandoned, Answered, Digest};
 use crate::kv::acl::Proof;
 use crate::kv::dispatch::{CommandArgs, ConnectionSettings, Spec, Trait};
 use crate::kv::resend::invites_resend;
-use crate::kv::state::history::History;
 use crate::kv::state::history::Position;
 use crate::kv::state::scope::Scope;
 use crate::limits::{self, scaled};
@@ -233,6 +232,12 @@ impl Outbox {
     #[inline]
     fn slot(&mut self, origin: Origin) -> Option<&mut Slot> {
         self.slots.get_mut(origin.slot.checked_sub(self.first_slot)? as usize)
+    }
+
+    /// The number that the next slot will get.
+    #[inline]
+    fn next_slot(&self) -> u64 {
+        self.first_slot + self.slots.len() as u64
     }
 
     /// Counts the first slot, which has been removed, and whose reply or push held `bytes`.
@@ -498,7 +503,7 @@ impl Clients {
             client.profile.last_command = call.0.name;
             client.block.note_keys(call);
         }
-        let slot = client.outbox.first_slot + client.outbox.slots.len() as u64;
+        let slot = client.outbox.next_slot();
         let is_silent = client.is_silent | std::mem::take(&mut client.skips_next);
         let protocol = client.protocol;
         let command = Slot::Command {
@@ -558,8 +563,8 @@ impl Clients {
     }
 
     /// Whether the client still waits for this reply. If not, the read need not be evaluated.
-    pub fn awaits(&mut self, origin: Origin) -> bool {
-        self.find(origin.client).is_some_and(|client| !client.outbox.is_cut_off)
+    pub fn awaits(&self, origin: Origin) -> bool {
+        self.get(origin.client).is_some_and(|client| !client.outbox.is_cut_off)
     }
 
     /// Answers a command, unless its client is gone, and releases the replies that are now in
@@ -667,9 +672,7 @@ impl Clients {
         if self.get(origin.client).is_some_and(|client| client.is_attempt(origin)) {
             return;
         }
-        let slot = self.get(origin.client).and_then(|client| {
-            client.outbox.slots.get(origin.slot.checked_sub(client.outbox.first_slot)? as usize)
-        });
+        let slot = self.find(origin.client).and_then(|client| client.outbox.slot(origin));
         let command = if let Some(Slot::Command { command, .. }) = slot { *command } else { None };
         let text = error.strip_prefix(EXECUTED).unwrap_or(error);
         self.stats.count_error(command, text);
@@ -684,11 +687,9 @@ impl Clients {
 
     /// The protocol to encode a push in, or `None` if this client, or all clients together, have
     /// too many unsent pushes.
-    pub fn pushes_in(&mut self, id: ClientId) -> Option<Protocol> {
-        let has_capacity = self.has_push_capacity();
-        let client = self.find(id).filter(|client| !client.closing)?;
-        (has_capacity && client.outbox.pushed_bytes < scaled(limits::PUSH_WINDOW_BYTES))
-            .then_some(client.protocol)
+    pub fn pushes_in(&self, id: ClientId) -> Option<Protocol> {
+        let client = self.get(id).filter(|client| !client.closing && self.has_push_capacity())?;
+        (client.outbox.pushed_bytes < scaled(limits::PUSH_WINDOW_BYTES)).then_some(client.protocol)
     }
 
     /// Whether the unsent pushes of all clients are below their limit.
@@ -697,8 +698,8 @@ impl Clients {
     }
 
     /// Whether the client has unsent pushes, so that a call to [`Clients::drained`] will follow.
-    pub fn has_unsent_pushes(&mut self, id: ClientId) -> bool {
-        self.find(id).is_some_and(|client| client.outbox.pushed_bytes > 0)
+    pub fn has_unsent_pushes(&self, id: ClientId) -> bool {
+        self.get(id).is_some_and(|client| client.outbox.pushed_bytes > 0)
     }
 
     /// The protocol that a client speaks, unless it is about to be closed.
@@ -708,14 +709,11 @@ impl Clients {
 
     /// Sends a push that cannot be postponed, or closes a client that is too far behind.
     pub fn push_or_cut(&mut self, id: ClientId, bytes: Bytes, effects: &mut Vec<Effect>) {
-        let is_full = self.pushed_bytes >= scaled(limits::PUSHED_BYTES);
-        let is_tight = self.pushed_bytes >= scaled(limits::PUSHED_BYTES) / 2;
-        let limit = if is_tight {
-            scaled(limits::PUSH_LIMIT_BYTES)
-        } else {
-            scaled(limits::PUSH_LIMIT_BYTES_HIGH)
-        };
-        let Some(client) = self.find(id) else { return };
+        let most = scaled(limits::PUSHED_BYTES);
+        let is_tight = self.pushed_bytes >= most / 2;
+        let limit =
+            scaled(if is_tight { limits::PUSH_LIMIT_BYTES } else { limits::PUSH_LIMIT_BYTES_HIGH });
+        let Some(client) = self.get(id) else { return };
         let unread = client.outbox.pushed_bytes - client.outbox.large_bytes;
         // A client that keeps up may exceed the node's limit by a little, so that it does not
         // pay for the others.
@@ -723,11 +721,8 @@ impl Clients {
         if unread > limit {
             let reason = format!("it has over {} MiB of unread messages", limit >> 20);
             self.drop_listener(id, &reason, effects);
-        } else if is_full && !is_prompt {
-            let reason = format!(
-                "all clients have {} MiB of unread messages",
-                scaled(limits::PUSHED_BYTES) >> 20
-            );
+        } else if !self.has_push_capacity() && !is_prompt {
+            let reason = format!("all clients have {} MiB of unread messages", most >> 20);
             self.drop_listener(id, &reason, effects);
         } else {
             self.push(id, bytes, effects);
@@ -819,10 +814,7 @@ impl Clients {
 
     /// Closes the client after its last reply, and accepts no more commands from it.
     pub fn close(&mut self, id: ClientId, effects: &mut Vec<Effect>) {
-        let Some(client) = self.find(id) else { return };
-        if client.closing {
-            return;
-        }
+        let Some(client) = self.find(id).filter(|client| !client.closing) else { return };
         client.closing = true;
         client.close_if_done(id, effects);
     }
@@ -896,38 +888,10 @@ impl Clients {
         block
     }
 
-    /// Records that `id` watches a key that does not exist.
-    pub fn watch_absent(&mut self, key: &[u8], id: ClientId) {
-        self.absent.watch(key, id);
-    }
-
-    pub fn watches_absent_keys(&self) -> bool {
-        !self.absent.is_empty()
-    }
-
-    /// Invalidates the watches on missing keys that were created since the last call.
-    #[inline(always)]
-    pub fn check_absent_keys(&mut self, history: &History) {
-        if self.absent.is_empty() { self.absent.skip(history) } else { self.feed_absent(history) }
-    }
-
-    fn feed_absent(&mut self, history: &History) {
-        let mut absent = std::mem::take(&mut self.absent);
-        absent.feed(history, self);
-        self.absent = absent;
-    }
-
-    /// Invalidates all watches on missing keys, because a snapshot replaced the state.
-    pub fn reset_absent_keys(&mut self, history: &History) {
-        let mut absent = std::mem::take(&mut self.absent);
-        absent.reset(history, self);
-        self.absent = absent;
-    }
-
     /// Records that a missing key that the client watches has been created.
     pub fn watched_key_changed(&mut self, id: ClientId) {
         if let Some(client) = self.find(id) {
-            client.block.watched_key_changed();
+            client.block.has_changed = true;
         }
     }
 }
@@ -984,17 +948,14 @@ impl Client {
 
     /// The number of the slot that was opened last.
     pub fn newest_slot(&self) -> Option<u64> {
-        let end = self.outbox.first_slot + self.outbox.slots.len() as u64;
-        end.checked_sub(1)
+        self.outbox.next_slot().checked_sub(1)
     }
 
     /// Turns replies back on, starting with the current command.
     pub fn enable_replies(&mut self) {
         self.is_silent = false;
         self.skips_next = false;
-        if let Some(Slot::Command { is_silent, .. }) = self.outbox.slots.back_mut() {
-            *is_silent = false;
-        }
+        self.force_reply();
     }
 
     /// Sends the reply to the current command despite CLIENT REPLY OFF or SKIP.

@@ -159,6 +159,12 @@ impl Client {
             if command.slot == origin.slot)
     }
 
+    /// Whether its parked commands wait for something that it has asked for, or that it must read.
+    fn causes_wait(&self) -> bool {
+        self.is_behind
+            || matches!(self.state, State::Blocked { .. } | State::Parked(Obstacle::LargePop))
+    }
+
     /// Describes a wait that the client or an operator has caused.
     fn describe_wait(&self) -> String {
         match self.state {
@@ -189,13 +195,10 @@ impl Clients {
         if client.state == State::Ready {
             client.state = State::Parked(obstacle);
         }
-        let parked = &mut client.parked;
+        let (causes_wait, parked) = (client.causes_wait(), &mut client.parked);
         if parked.requests.is_empty() {
-            parked.is_caused_by_client = client.is_behind
-                || matches!(
-                    client.state,
-                    State::Blocked { .. } | State::Parked(Obstacle::Pause | Obstacle::LargePop)
-                );
+            parked.is_caused_by_client =
+                causes_wait || client.state == State::Parked(Obstacle::Pause);
         } else if client.state == State::Scheduled {
             // The commands now wait only for the turns of other clients.
             totals.reassign(parked, false);
@@ -330,12 +333,7 @@ impl Clients {
     /// backpressure threshold. A slow client must not stop the node from reading other sockets.
     pub fn reassign_parked(&mut self, id: ClientId, is_paused: bool) {
         if let Some((client, totals)) = self.with_parked_bytes(id) {
-            let is_caused_by_client = client.is_behind
-                || matches!(
-                    client.state,
-                    State::Blocked { .. } | State::Parked(Obstacle::LargePop)
-                )
-                || is_paused;
+            let is_caused_by_client = client.causes_wait() || is_paused;
             totals.reassign(&mut client.parked, is_caused_by_client);
         }
     }
