@@ -30,8 +30,7 @@ use crate::proto::args::Args;
 use crate::proto::proxy::Note;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_count};
 use crate::proto::subscriber_count::Count;
-use crate::testing::recount;
-use crate::testing::steps;
+use crate::testing::{recount, steps};
 use crate::types::ClientId;
 
 pub(super) type Name = Box<[u8]>;
@@ -230,10 +229,12 @@ impl Subscribers {
 
     /// This node's reply to `PUBSUB CHANNELS`.
     pub fn list_channels(&self, args: Args<'_>, store: &Store) -> Reply {
-        let mut steps = 0;
-        let names = self.active(args.get(2), &mut steps);
+        let (pattern, mut steps) = (args.get(2), self.channels.len() * limits::PASSED_WORK);
+        let is_wanted =
+            |name: &&[u8]| pattern.is_none_or(|it| glob::matches_counted(it, name, &mut steps));
+        let names = self.channels().filter(is_wanted).map(Reply::bulk).collect();
         store.work().add(steps);
-        names
+        Reply::Array(names)
     }
 
     /// The accounted size of all subscriptions, in bytes.
@@ -682,12 +683,10 @@ impl Subscribers {
                 (true, false) => {
                     self.send_message(position, change.key, &[change.value], None, &mut delivery)
                 }
-                (false, _) => self.send_events(
-                    position,
-                    (&change, detail),
-                    (flags, cursors.store.users()),
-                    &mut delivery,
-                ),
+                (false, _) => {
+                    let setting = (flags, &**cursors.store.users());
+                    self.send_events(position, (&change, detail), setting, &mut delivery)
+                }
             };
             before = position;
         }
@@ -757,22 +756,12 @@ impl Subscribers {
                 cost += self.send_message(after, &channel, &[event.as_bytes()], source, delivery);
             }
             if flags.contains(NotifyFlags::KEYEVENT) {
-                let channel =
-                    [format!("__keyevent@{}__:", detail.database).as_bytes(), event.as_bytes()]
-                        .concat();
-                cost += self.send_message(after, &channel, &[change.key], source, delivery);
+                let channel = format!("__keyevent@{}__:{event}", detail.database);
+                cost +=
+                    self.send_message(after, channel.as_bytes(), &[change.key], source, delivery);
             }
         }
         cost
-    }
-
-    /// The channels that have a subscriber and match `pattern`. Adds the cost to `steps`.
-    fn active(&self, pattern: Option<&[u8]>, steps: &mut usize) -> Reply {
-        *steps += self.channels.len() * limits::PASSED_WORK;
-        let wanted = |name: &&Name| {
-            pattern.is_none_or(|pattern| glob::matches_counted(pattern, name, steps))
-        };
-        Reply::Array(self.channels.keys().filter(wanted).map(|name| Reply::bulk(name)).collect())
     }
 
     pub(super) fn recount(&self, clients: &Clients) {

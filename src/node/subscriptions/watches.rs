@@ -7,6 +7,7 @@
 //!
 //! A large value makes its watchers lag, and is sent in a push of its own that they share.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -25,8 +26,7 @@ use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::proto::reply::Protocol;
 use crate::testing::bugs::{Mutation, is_on};
-use crate::testing::recount;
-use crate::testing::steps;
+use crate::testing::{recount, steps};
 use crate::types::{ClientId, Instant, Revision};
 
 /// What it costs to find a revision in the history, which means scanning a chunk.
@@ -101,6 +101,8 @@ struct Messages {
     starts: Vec<usize>,
     /// A change with a large value is missing from them.
     lacks_large: bool,
+    /// The messages in each protocol, encoded once on first use.
+    encoded: [OnceCell<Bytes>; 2],
 }
 
 impl Messages {
@@ -108,7 +110,7 @@ impl Messages {
     fn event(push: fn(&mut Vec<u8>, &[u8], Revision), prefix: &[u8], revision: Revision) -> Self {
         let mut bytes = Vec::new();
         push(&mut bytes, &prefix[1..], revision);
-        Messages { bytes, starts: vec![0], lacks_large: false }
+        Messages { bytes, starts: vec![0], ..Messages::default() }
     }
 
     /// Appends a message, and returns its size.
@@ -128,29 +130,16 @@ impl Messages {
         self.bytes.len() - start
     }
 
+    /// No message may be added after this.
     fn in_protocol(&self, protocol: Protocol) -> Bytes {
-        let mut bytes = self.bytes.clone();
-        if protocol == Protocol::Resp2 {
-            as_arrays(&mut bytes, &self.starts);
-        }
-        Bytes::from(bytes)
-    }
-}
-
-/// The messages in each protocol, encoded once on first use.
-#[derive(Default)]
-struct Shared {
-    resp2: Option<Bytes>,
-    resp3: Option<Bytes>,
-}
-
-impl Shared {
-    fn of(&mut self, messages: &Messages, protocol: Protocol) -> Bytes {
-        let slot = match protocol {
-            Protocol::Resp2 => &mut self.resp2,
-            Protocol::Resp3 => &mut self.resp3,
+        let encode = || {
+            let mut bytes = self.bytes.clone();
+            if protocol == Protocol::Resp2 {
+                as_arrays(&mut bytes, &self.starts);
+            }
+            Bytes::from(bytes)
         };
-        slot.get_or_insert_with(|| messages.in_protocol(protocol)).clone()
+        self.encoded[protocol as usize].get_or_init(encode).clone()
     }
 }
 
@@ -479,7 +468,6 @@ impl Watches {
         group.was_notified = true;
         let is_slice =
             messages.bytes.len() <= scaled(limits::WATCH_SLICE_BYTES) && !messages.lacks_large;
-        let mut shared = Shared::default();
         for (client, pace) in &mut group.members {
             if *pace != Pace::Live || has_ended(&self.ended, *client, prefix) {
                 continue;
@@ -487,7 +475,7 @@ impl Watches {
             match clients.pushes_in(*client) {
                 Some(protocol) if is_slice && *budget > 0 => {
                     *budget = budget.saturating_sub(limits::WATCH_BYTES + messages.bytes.len());
-                    clients.push(*client, shared.of(messages, protocol), effects);
+                    clients.push(*client, messages.in_protocol(protocol), effects);
                 }
                 takes => {
                     // A client with nothing unsent is blocked only by other clients, so no drain
@@ -663,13 +651,12 @@ impl Watches {
                 continue;
             }
             let outgoing = Messages::event(push_progress, prefix, revision);
-            let mut shared = Shared::default();
             for (client, pace) in &group.members {
                 if *pace == Pace::Live
                     && !has_ended(&self.ended, *client, prefix)
                     && let Some(protocol) = clients.pushes_in(*client)
                 {
-                    clients.push(*client, shared.of(&outgoing, protocol), effects);
+                    clients.push(*client, outgoing.in_protocol(protocol), effects);
                 }
             }
         }
