@@ -364,13 +364,10 @@ impl Node {
             PeerNote::Kill { number } => {
                 waits.kills.requested(data, backend, from, number, effects)
             }
-            PeerNote::Killed { number, has_killed } => waits.kills.answered(
-                &mut waits.timers,
-                &mut backend.clients,
-                number,
-                has_killed,
-                effects,
-            ),
+            PeerNote::Killed { number, has_killed } => {
+                let (timers, clients) = (&mut waits.timers, &mut backend.clients);
+                waits.kills.answer(timers, clients, number, Some(has_killed), effects)
+            }
             PeerNote::Census(chunk) => {
                 self.frontend.receive_census(backend, now, from, chunk, effects)
             }

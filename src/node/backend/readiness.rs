@@ -8,6 +8,7 @@ use super::Backend;
 use super::health::Impairment;
 use crate::diagnosis::{CONTRADICTED, DRAINING, FOUNDING, HALTED, denied};
 use crate::kv::commands::server::fence;
+use crate::kv::dispatch::Stop;
 use crate::kv::panic_site::Site;
 use crate::node::replies::{left_behind, loading, refusal};
 use crate::node::status::Role;
@@ -93,6 +94,13 @@ impl NotReady<'_> {
             ),
             Self::NotAdmitted => "this node has not applied its admission yet".to_owned(),
         }
+    }
+}
+
+impl From<NotReady<'_>> for Stop {
+    fn from(why: NotReady<'_>) -> Stop {
+        let Reply::Error(text) = why.reply() else { unreachable!("each reason has an error") };
+        Stop::Error(text)
     }
 }
 

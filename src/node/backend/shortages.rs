@@ -138,7 +138,7 @@ impl Backend {
                 Usage::Transaction => client.block.bytes(),
                 Usage::Subscriptions => self.subscriptions.subscription_bytes(id),
                 Usage::Watches => self.subscriptions.watch_bytes(id),
-                Usage::Monitors => self.subscriptions.monitors().has(id).into(),
+                Usage::Monitors => self.subscriptions.monitors.has(id).into(),
                 Usage::Listings => client.listings(),
                 Usage::Calls(name) => client.profile.allocations.get(name).copied().unwrap_or(0),
                 Usage::Offender | Usage::Keys => 0,

@@ -101,11 +101,6 @@ impl Block {
         absent.map(|(key, _)| &**key)
     }
 
-    /// A watched key has changed, and its revision may not show it.
-    pub fn watched_key_changed(&mut self) {
-        self.has_changed = true;
-    }
-
     /// The size that counts towards [`limits::TRANSACTIONS_BYTES`].
     pub fn bytes(&self) -> usize {
         let queued = self.transaction.as_ref().map_or(0, |transaction| transaction.bytes());

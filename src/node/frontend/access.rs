@@ -116,12 +116,9 @@ fn verify(
     if name == b"recovery" && password.is_some() && secrets.recovery_password == password {
         return Some(Login::User(RECOVERY.into()));
     }
-    let user = backend
-        .replica
-        .store()
-        .users()
-        .get(name)
-        .filter(|_| backend.auth.knows_users() && name != RECOVERY.as_bytes())?;
+    let users = backend.replica.store().users();
+    let user =
+        users.get(name).filter(|_| backend.auth.knows_users() && name != RECOVERY.as_bytes())?;
     let named = Login::User(user.name.clone());
     match password {
         None => user.is_enabled.then_some(named),
@@ -284,8 +281,9 @@ fn log_denial(
     let Some(client) = backend.clients.get(id) else { return };
     let user = escape_echo(user.unwrap_or(client.user().as_bytes()), limits::ECHO_BYTES);
     let context = if client.block.queued().is_some() { "multi" } else { "toplevel" };
+    let line = client_line(&backend.clients, &backend.subscriptions, (id, client), now, false);
     // A client's name can be as large as a value.
-    let client = format!("{:.4096}", client_line(backend, id, client, now, false).trim_end());
+    let client = format!("{:.4096}", line.trim_end());
     backend.auth.log(LoggedDenial { denial, user, context, client, at: now, count: 1 });
 }
 
@@ -445,7 +443,7 @@ fn is_joining(backend: &Backend) -> bool {
 /// from that time would receive the replayed log, up to the entry that protects the cluster.
 pub(super) fn cut_off_early_listeners(backend: &mut Backend, effects: &mut Vec<Effect>) {
     let subscriptions = &backend.subscriptions;
-    if subscriptions.is_empty() && !subscriptions.has_monitors() || !is_joining(backend) {
+    if subscriptions.is_empty() && subscriptions.monitors.is_empty() || !is_joining(backend) {
         return;
     }
     for id in backend.clients.select(|id, _| subscriptions.is_listener(id)) {

@@ -37,7 +37,7 @@ impl Frontend {
             let modes = Modes::of(backend, id, client);
             args.encoded().len() <= limits::LIGHT_REQUEST_BYTES
                 && replica.machine().command_set().chains_pops()
-                && !backend.subscriptions.has_monitors()
+                && backend.subscriptions.monitors.is_empty()
                 && !self.waits.pause.holds(now, true)
                 && data.gateway.can_follow(id, client.newest_slot())
                 && self.waits.blocking.may_chain(id, call, replica.id())

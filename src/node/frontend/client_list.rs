@@ -2,56 +2,51 @@
 
 use crate::kv::commands::server::clients::ClientKind;
 use crate::limits;
-use crate::node::backend::Backend;
-use crate::node::clients::{Client, Profile, Traffic};
+use crate::node::clients::{Client, Clients, Profile, Traffic};
 use crate::node::facts::ClientInfo;
+use crate::node::replica::Replica;
 use crate::node::subscriptions::Subscriptions;
 use crate::proto::reply::Protocol;
 use crate::types::{ClientId, Instant};
 
 /// Charges the work of scanning all connections.
-pub fn charge_client_scan(backend: &Backend) {
-    backend.replica.store().work().add(backend.clients.len() * limits::PASSED_WORK);
+pub fn charge_client_scan(clients: &Clients, replica: &Replica) {
+    replica.store().work().add(clients.len() * limits::PASSED_WORK);
 }
 
 /// The client's type, as Redis defines it.
 pub fn kind_of(subscriptions: &Subscriptions, id: ClientId) -> ClientKind {
-    match subscriptions.subscribers().count(id) + subscriptions.audience(true).count(id) {
-        0 => ClientKind::Normal,
-        _ => ClientKind::PubSub,
-    }
+    if subscriptions.is_subscriber(id) { ClientKind::PubSub } else { ClientKind::Normal }
 }
 
 /// One line of `CLIENT LIST`: Redis's fields, in Redis's order. Those that have no meaning here
 /// are 0, because client libraries fail without them.
 pub fn client_line(
-    backend: &Backend,
-    id: ClientId,
-    client: &Client,
+    clients: &Clients,
+    listeners: &Subscriptions,
+    (id, client): (ClientId, &Client),
     now: Instant,
     has_totals: bool,
 ) -> String {
     let queued = client.block.queued();
     let multi = queued.map_or(-1, |count| i64::try_from(count).expect("a count in memory"));
-    let listeners = &backend.subscriptions;
     let (channels, patterns) = listeners.subscribers().counts(id);
     let (database, user) = (client.settings.database, client.user().replace(' ', "-"));
     let watched = client.block.watched.len();
     let shards = listeners.audience(true).count(id);
-    let mut flags = String::new();
     let letters = [
-        ('O', listeners.monitors().has(id)),
-        ('P', kind_of(&backend.subscriptions, id) == ClientKind::PubSub),
+        ('O', listeners.monitors.has(id)),
+        ('P', listeners.is_subscriber(id)),
         ('x', queued.is_some()),
         ('b', client.blocked_on().is_some()),
-        ('t', listeners.trackers().has(id)),
-        ('R', listeners.trackers().is_redirect_broken(&backend.clients, id)),
-        ('B', listeners.trackers().broadcasts(id)),
+        ('t', listeners.trackers.has(id)),
+        ('R', listeners.trackers.is_redirect_broken(clients, id)),
+        ('B', listeners.trackers.broadcasts(id)),
         ('U', client.info.address == ClientInfo::UNIX),
         ('e', client.settings.is_no_evict),
         ('T', client.settings.is_no_touch),
     ];
-    flags.extend(letters.iter().filter(|(_, is_so)| *is_so).map(|(letter, _)| letter));
+    let mut flags: String = letters.iter().filter(|(_, is_so)| *is_so).map(|it| it.0).collect();
     if flags.is_empty() {
         flags.push('N');
     }
@@ -71,13 +66,13 @@ pub fn client_line(
          tot-mem={memory} events=r cmd={} user={user} redir={} resp={} lib-name={} \
          lib-ver={}{totals}\n",
         client.info.id,
-        backend.clients.show_address(client.info.address),
-        backend.clients.show_address(client.info.local_address),
+        clients.show_address(client.info.address),
+        clients.show_address(client.info.local_address),
         client.settings.name,
         now.since(client.profile.since).as_secs(),
         now.since(client.profile.active).as_secs(),
         client.profile.last_command,
-        listeners.trackers().redirection(id),
+        listeners.trackers.redirection(id),
         version_number(client.protocol),
         client.settings.library_name,
         client.settings.library_version,

@@ -42,12 +42,12 @@ impl Frontend {
         crate::testing::panics::trip("route", request.call().iter().flat_map(|it| it.1.iter()));
         let (origin, barrier) = backend.clients.open_slot(id, request.call());
         // As in Redis, a refused command uses up a `CLIENT CACHING` too. In a transaction, `EXEC` does.
-        if !backend.subscriptions.trackers().is_empty()
+        if !backend.subscriptions.trackers.is_empty()
             && !request.has(Trait::KeepsCachingChoice)
             && let Some(client) = backend.clients.get(id)
             && (client.block.transaction.is_none() || request.has(Trait::NeverQueued))
         {
-            backend.subscriptions.trackers_mut().note_command(origin, client.oldest());
+            backend.subscriptions.trackers.note_command(origin, client.oldest());
         }
         if let Verdict::Refuse(refusal) = verdict {
             return refuse(backend, now, origin, (request, refusal), effects);
@@ -82,7 +82,7 @@ impl Frontend {
             }
         }
         // This comes last, so that a client does not see the command that ended its own MONITOR.
-        if backend.subscriptions.has_monitors() {
+        if !backend.subscriptions.monitors.is_empty() {
             show_monitors(backend, now, id, command, args, effects);
         }
     }

@@ -25,7 +25,7 @@ pub fn show_invalid(
     args: Args<'_>,
     effects: &mut Vec<Effect>,
 ) {
-    if backend.subscriptions.monitors().is_empty() || error.is_found_early() {
+    if backend.subscriptions.monitors.is_empty() || error.is_found_early() {
         return;
     }
     if let Ok(command) = TABLE.named(args) {
@@ -42,7 +42,7 @@ pub fn show_monitors(
     args: Args<'_>,
     effects: &mut Vec<Effect>,
 ) {
-    let monitors = backend.subscriptions.monitors();
+    let monitors = &backend.subscriptions.monitors;
     if monitors.is_empty() || !monitor::is_shown(command) || backend.snapshots.is_loading() {
         return;
     }
@@ -88,14 +88,14 @@ fn format_line(
 /// Passes what the scripts that ended in this turn have done to the monitors and to `ACL LOG`.
 #[inline]
 pub fn report_scripts(backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
-    backend.replica.set_monitored(backend.subscriptions.has_monitors());
+    backend.replica.set_monitored(!backend.subscriptions.monitors.is_empty());
     for activity in backend.replica.store().scripts.activity.take() {
         match activity {
             Activity::Call(database, count, encoded) => {
                 let (args, time) = (Args::new(count, &encoded), backend.replica.unix_time(now));
                 let command = TABLE.named(args).expect("the script has called it");
                 let line = || format_line(database, time, "lua", command, args);
-                backend.subscriptions.monitors().show(line, &mut backend.clients, effects);
+                backend.subscriptions.monitors.show(line, &mut backend.clients, effects);
             }
             Activity::Denied { user, reason, object } => backend.auth.log(LoggedDenial {
                 denial: Denial { reason, object },

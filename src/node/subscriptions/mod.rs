@@ -45,7 +45,7 @@ use super::replies::split_address;
 use crate::config::{NotifyFlags, Settings};
 use crate::kv::acl::User;
 use crate::kv::commands::server::watches::{compacted_error, parse as parse_watch};
-use crate::kv::dispatch::{Access, Target};
+use crate::kv::dispatch::{Access, Outcome, Target};
 use crate::kv::state::history::{History, Position};
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
@@ -66,10 +66,10 @@ pub struct Subscriptions {
     changes: Changes,
     pub peers: PeerCounts,
     /// Client-side caching.
-    trackers: Trackers,
+    pub trackers: Trackers,
     proxied: Proxied,
     /// Clients that are shown all commands.
-    monitors: Monitors,
+    pub monitors: Monitors,
     /// The changes before this position have been delivered.
     position: Position,
     /// Where the undelivered entries start in the history. Only recorded while a client waits for a
@@ -264,20 +264,8 @@ impl Subscriptions {
         self.peers.announce(Some(to), counts)
     }
 
-    pub fn monitors(&self) -> &Monitors {
-        &self.monitors
-    }
-
     pub fn watch_count(&self) -> usize {
         self.watches.count()
-    }
-
-    pub fn trackers(&self) -> &Trackers {
-        &self.trackers
-    }
-
-    pub fn trackers_mut(&mut self) -> &mut Trackers {
-        &mut self.trackers
     }
 
     /// The client's socket has accepted pushed data, so its lagging watches can continue.
@@ -335,9 +323,7 @@ impl Subscriptions {
         let proxied = self.proxied.listeners.iter().chain(&self.proxied.history_keepers);
         clients.check_connected("a proxy's listener", proxied.copied());
     }
-}
 
-impl Subscriptions {
     /// Publishes Sentinel's messages for a failover when the leader has changed. node-redis acts only on
     /// those that declare the old leader down.
     pub fn announce_leader(
@@ -381,35 +367,24 @@ impl Subscriptions {
 
         if !self.is_empty() {
             let (flags, saved_after) = (self.events.flags(config), self.saved_after(history));
-            let Subscriptions {
-                watches,
-                shard_subscribers,
-                subscribers,
-                trackers,
-                position,
-                delivered,
-                ..
-            } = self;
-            if !subscribers.is_empty() {
-                subscribers.feed(Cursors::of(replica), *position, flags, clients, effects);
+            let (cursors, position, delivered) =
+                (Cursors::of(replica), self.position, self.delivered);
+            if !self.subscribers.is_empty() {
+                self.subscribers.feed(cursors, position, flags, clients, effects);
             }
-            if !shard_subscribers.is_empty() {
-                shard_subscribers.feed(
-                    Cursors::of(replica),
-                    *position,
-                    NotifyFlags::default(),
-                    clients,
-                    effects,
-                );
+            if !self.shard_subscribers.is_empty() {
+                let no_events = NotifyFlags::default();
+                self.shard_subscribers.feed(cursors, position, no_events, clients, effects);
             }
-            if !trackers.is_empty() {
-                let from = match history.has(*position) {
-                    true => Some(*position),
-                    false => (saved_after <= *delivered).then(|| history.start()),
+            if !self.trackers.is_empty() {
+                let from = match history.has(position) {
+                    true => Some(position),
+                    false => (saved_after <= delivered).then(|| history.start()),
                 };
-                trackers.feed(store, from, subscribers, clients, effects);
+                self.trackers.feed(store, from, &self.subscribers, clients, effects);
             }
-            watches.feed((history, saved_after), *position, *delivered, revision, clients, effects);
+            let watches = &mut self.watches;
+            watches.feed((history, saved_after), position, delivered, revision, clients, effects);
             let is_up_to_date = replica.raft().staleness(now) < limits::WATCH_MARK_INTERVAL;
             watches.mark(now, is_up_to_date.then_some(revision), clients, effects);
             if std::mem::replace(&mut self.was_up_to_date, is_up_to_date) && !is_up_to_date {
@@ -491,62 +466,44 @@ impl Subscriptions {
         (id, is_proxied, is_current): (ClientId, bool, bool),
         database: u8,
         args: Args<'_>,
-    ) -> Reply {
+    ) -> Outcome {
         self.proxied.listeners.extend(is_proxied.then_some(id));
-        let watch = match parse_watch(args) {
-            Ok(watch) => watch,
-            Err(error) => return error.reply(),
-        };
+        let watch = parse_watch(args)?;
         let store = replica.store();
         let after = watch.from.unwrap_or(store.revision());
-        if let Some(refusal) = refuse_unknown_revision(store, after, is_current) {
-            return refusal;
-        }
+        check_revision(store, after, is_current)?;
         // A proxy moves a watch that has ended at a large value, until every node has refused it.
         let lost = store.history().next_if_lost(after).filter(|(change, detail)| {
             detail.database == database && change.key.starts_with(watch.prefix)
         });
         let floor = lost.map_or(store.history().floor(), |(change, _)| change.revision);
         if after < floor {
-            return compacted_error(floor);
+            return Ok(compacted_error(floor));
         }
         charge(replica, limits::WATCH_BYTES + watch.prefix.len());
-        let watches = &mut self.watches;
-        if watches.of_client(id) >= limits::CLIENT_WATCHES {
-            return Reply::Error(
-                format!(
-                    "ERR too many watches for this client (at most {})",
-                    limits::CLIENT_WATCHES
-                )
-                .into(),
-            );
+        let (most, mib) = (limits::CLIENT_WATCHES, limits::WATCHES_BYTES >> 20);
+        if self.watches.of_client(id) >= most {
+            return Err(format!("ERR too many watches for this client (at most {most})").into());
         }
-        match watches.begin(now, id, &[&[database], watch.prefix].concat(), after) {
-            true => Reply::Integer(after.signed()),
-            false => Reply::Error(
-                format!(
-                    "ERR too many watches on this node (at most {} MiB)",
-                    limits::WATCHES_BYTES >> 20
-                )
-                .into(),
-            ),
+        match self.watches.begin(now, id, &[&[database], watch.prefix].concat(), after) {
+            true => Ok(Reply::Integer(after.signed())),
+            false => Err(format!("ERR too many watches on this node (at most {mib} MiB)").into()),
         }
     }
 }
 
-/// The error for a revision that the store has not had. `is_current` means that it does not lag.
-pub fn refuse_unknown_revision(store: &Store, after: Revision, is_current: bool) -> Option<Reply> {
-    if after > store.revision() && !is_current {
-        return Some(Reply::Error(
-            "CLUSTERDOWN this node has not reached that revision yet".into(),
-        ));
-    }
-    (after > store.revision() || store.has_skipped(after)).then(|| {
+/// Fails for a revision that the store has not had. `is_current` means that it does not lag.
+pub fn check_revision(store: &Store, after: Revision, is_current: bool) -> Outcome<()> {
+    let revision = store.revision();
+    if after > revision && !is_current {
+        Err("CLUSTERDOWN this node has not reached that revision yet".into())
+    } else if after > revision || store.has_skipped(after) {
         let text = format!(
-            "COMPACTED {} this cluster has never had that revision, so it is from another \
-             history: read the keys again and watch from their revision",
-            store.revision()
+            "COMPACTED {revision} this cluster has never had that revision, so it is from another \
+             history: read the keys again and watch from their revision"
         );
-        Reply::Error(text.into())
-    })
+        Err(text.into())
+    } else {
+        Ok(())
+    }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::Subscriptions;
+use crate::kv::dispatch::Outcome;
 use crate::limits;
 use crate::node::clients::Clients;
 use crate::node::effect::Effect;
@@ -53,25 +53,13 @@ impl Monitors {
     pub fn clients(&self) -> impl Iterator<Item = ClientId> {
         self.clients.iter().copied()
     }
-}
-
-impl Subscriptions {
-    /// Whether any client has sent `MONITOR`.
-    pub fn has_monitors(&self) -> bool {
-        !self.monitors.is_empty()
-    }
 
     /// MONITOR. As in Redis, a repeated MONITOR gets no reply.
-    pub fn begin_monitor(&mut self, id: ClientId) -> Reply {
-        let monitors = &mut self.monitors.clients;
-        if monitors.len() >= limits::MONITORS && !monitors.contains(&id) {
-            return Reply::Error(
-                format!("ERR too many monitors on this node (at most {})", limits::MONITORS).into(),
-            );
+    pub fn begin(&mut self, id: ClientId) -> Outcome {
+        let most = limits::MONITORS;
+        if self.clients.len() >= most && !self.has(id) {
+            return Err(format!("ERR too many monitors on this node (at most {most})").into());
         }
-        match monitors.insert(id) {
-            true => Reply::OK,
-            false => SILENCE,
-        }
+        Ok(if self.clients.insert(id) { Reply::OK } else { SILENCE })
     }
 }

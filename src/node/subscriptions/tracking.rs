@@ -8,12 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::Subscriptions;
 use super::prefix_index::PrefixIndex;
 use super::pubsub::Subscribers;
 use crate::kv::acl::User;
-use crate::kv::commands::server::tracking;
-use crate::kv::commands::server::tracking::{Mode, Tracking};
+use crate::kv::commands::server::tracking::{self, Mode, Tracking};
 use crate::kv::dispatch::{Access, CommandArgs, Target};
 use crate::kv::error::CommandError;
 use crate::kv::state::history::{Change, ChangeKind, Position};
@@ -106,12 +104,8 @@ impl Trackers {
     }
 
     pub fn broadcast_prefixes(&self, client: ClientId) -> Vec<&[u8]> {
-        match self
-            .of_clients
-            .get(&client)
-            .filter(|_| self.broadcasts(client))
-            .map(|tracker| &tracker.switch.prefixes[..])
-        {
+        let tracker = self.of_clients.get(&client).filter(|_| self.broadcasts(client));
+        match tracker.map(|tracker| &tracker.switch.prefixes[..]) {
             None => Vec::new(),
             Some([]) => vec![b""],
             Some(prefixes) => prefixes.iter().map(|prefix| &**prefix).collect(),
@@ -174,9 +168,7 @@ impl Trackers {
         if let Some(tracker) = self.of_clients.get_mut(&origin.client)
             && std::mem::take(&mut tracker.is_pending)
         {
-            while tracker.marked.front().is_some_and(|number| *number < oldest) {
-                tracker.marked.pop_front();
-            }
+            while tracker.marked.pop_front_if(|number| *number < oldest).is_some() {}
             tracker.marked.push_back(origin.number());
         }
     }
@@ -410,8 +402,7 @@ impl Trackers {
         effects: &mut Vec<Effect>,
     ) {
         self.forget_reads();
-        let all: Vec<ClientId> = self.of_clients.keys().copied().collect();
-        for client in all {
+        for &client in self.of_clients.keys() {
             self.invalidate(client, None, subscribers, clients, effects);
         }
     }
@@ -544,7 +535,7 @@ fn invalidation(protocol: Protocol, keys: Option<&BTreeSet<&[u8]>>) -> Bytes {
     Bytes::from(out)
 }
 
-impl Subscriptions {
+impl Trackers {
     /// CLIENT TRACKING
     pub fn track(
         &mut self,
@@ -553,18 +544,12 @@ impl Subscriptions {
         args: Args<'_>,
     ) -> Result<(), CommandError> {
         let Some(mut switch) = tracking::parse(args)? else {
-            self.trackers.end(id);
+            self.end(id);
             return Ok(());
         };
-        let redirect = match switch.redirect {
-            None => None,
-            Some(named) => {
-                let target = clients.find_by_number(named);
-                Some((named, target.ok_or(CommandError::NoRedirectTarget)?))
-            }
-        };
-        let trackers = &mut self.trackers;
-        if let Some(tracker) = trackers.of_clients.get(&id) {
+        let target = |named| clients.find_by_number(named).ok_or(CommandError::NoRedirectTarget);
+        let redirect = switch.redirect.zip(switch.redirect.map(target).transpose()?);
+        if let Some(tracker) = self.of_clients.get(&id) {
             let before = tracker.switch.mode;
             if (before == Mode::Broadcast) != (switch.mode == Mode::Broadcast) {
                 return Err(CommandError::SwitchesBroadcast);
@@ -575,16 +560,16 @@ impl Subscriptions {
             }
         }
         if switch.mode == Mode::Broadcast {
-            let before = trackers.of_clients.get(&id).map(|tracker| &tracker.switch.prefixes[..]);
+            let before = self.of_clients.get(&id).map(|tracker| &tracker.switch.prefixes[..]);
             tracking::add_prefixes(&mut switch, before.unwrap_or_default())?;
         }
-        trackers.begin(id, switch, redirect);
+        self.begin(id, switch, redirect);
         Ok(())
     }
 
     /// CLIENT CACHING
     pub fn note_caching(&mut self, id: ClientId, args: Args<'_>) -> Result<(), CommandError> {
-        let tracker = self.trackers.of_clients.get_mut(&id);
+        let tracker = self.of_clients.get_mut(&id);
         let is_opt =
             |tracker: &&mut Tracker| matches!(tracker.switch.mode, Mode::OptIn | Mode::OptOut);
         let tracker = tracker.filter(is_opt).ok_or(CommandError::CachingWithoutOpt)?;

@@ -157,7 +157,7 @@ impl Admission<'_> {
         if !command.has(Trait::WhileSubscribed) && subscriptions.listens_in_resp2(clients, self.id)
         {
             Some(CommandError::WhileSubscribed(command.name))
-        } else if command.is_data() && subscriptions.monitors().has(self.id) {
+        } else if command.is_data() && subscriptions.monitors.has(self.id) {
             Some(CommandError::WhileMonitoring)
         } else {
             self.redirection(call).or_else(|| replica.not_yet(command, args))

@@ -59,7 +59,7 @@ impl LongRead {
         let run = || during(Task::Serve(args), || executor.run(spec, args, &mut self.resume));
         let Some(reply) = context.store.within(self.origin.scope, run) else { return Some(self) };
         let reads = context.store.scripts.reads.take();
-        backend.subscriptions.trackers_mut().note_script_reads(self.origin.client, reads);
+        backend.subscriptions.trackers.note_script_reads(self.origin.client, reads);
         note_costly_read(&mut backend.clients, self.origin, spec, args, took);
         backend.clients.answer_read(self.origin, spec, reply, effects);
         None

@@ -256,7 +256,7 @@ impl<'a> Responder<'a> {
             let reply = store.within(origin.scope, || probe(store, command, args));
             return self.clients.answer(origin, reply, self.effects);
         }
-        let trackers = self.subscriptions.trackers_mut();
+        let trackers = &mut self.subscriptions.trackers;
         if trackers.tracks(origin) {
             origin.scope.tracks_reads = true;
             trackers.note_read(origin.client, (command, args), [store.revision(); 2]);
@@ -290,7 +290,7 @@ impl<'a> Responder<'a> {
         }
         if origin.scope.tracks_reads {
             let reads = store.scripts.reads.take();
-            self.subscriptions.trackers_mut().note_script_reads(origin.client, reads);
+            self.subscriptions.trackers.note_script_reads(origin.client, reads);
         }
         self.clients.answer_read(origin, command, reply, self.effects);
     }

@@ -124,7 +124,7 @@ impl BatchObserver for Answering<'_> {
                 count_receivers(&TABLE, sent, &mut reply, &mut receivers)
             });
         }
-        let trackers = subscriptions.trackers_mut();
+        let trackers = &mut subscriptions.trackers;
         if !trackers.is_empty() {
             let (store, client) = (replica.store(), origin.client);
             trackers.note_author(before, store.revision(), client);
@@ -380,7 +380,7 @@ pub(super) fn needed_scope<'a>(
     let client = backend.clients.get(origin.client);
     let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
     let needs_user = has_users || !is_anonymous;
-    let tracks_reads = backend.subscriptions.trackers().tracks(origin) && has_script(command);
+    let tracks_reads = backend.subscriptions.trackers.tracks(origin) && has_script(command);
     let is_plain = origin.scope.database == 0
         && !origin.scope.is_chained
         && !needs_user

@@ -32,28 +32,29 @@ pub const HANDLERS: Handlers = &[
 
 /// `CLIENT LIST`, in the order of arrival.
 pub fn list(backend: &Backend, now: Instant, list: &List) -> Reply {
-    charge_client_scan(backend);
+    let Backend { clients, subscriptions, replica, .. } = backend;
+    charge_client_scan(clients, replica);
     let wanted: BTreeSet<u64> = match list {
         List::Ids(ids) => ids.iter().copied().collect(),
         _ => BTreeSet::new(),
     };
     let is_listed = |(id, client): &(ClientId, &Client)| match list {
         List::All => true,
-        List::Kind(kind) => *kind == kind_of(&backend.subscriptions, *id),
+        List::Kind(kind) => *kind == kind_of(subscriptions, *id),
         List::Ids(_) => wanted.contains(&client.info.id),
     };
-    let there = backend.clients.iter_with_ids().filter(|(_, client)| !client.is_cut_off());
-    let mut clients: Vec<(ClientId, &Client)> = there.filter(is_listed).collect();
-    clients.sort_by_key(|(_, client)| client.info.id);
-    let line = |(id, client): &(ClientId, &Client)| client_line(backend, *id, client, now, true);
-    let lines: String = clients.iter().map(line).collect();
-    Reply::Text(Bytes::from(lines))
+    let there = clients.iter_with_ids().filter(|(_, client)| !client.is_cut_off());
+    let mut listed: Vec<(ClientId, &Client)> = there.filter(is_listed).collect();
+    listed.sort_by_key(|(_, client)| client.info.id);
+    let lines = listed.into_iter().map(|it| client_line(clients, subscriptions, it, now, true));
+    Reply::Text(Bytes::from(lines.collect::<String>()))
 }
 
 fn info(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
-    let own = call.backend.clients.get(call.id);
+    let Backend { clients, subscriptions, .. } = &*call.backend;
+    let own = clients.get(call.id).map(|client| (call.id, client));
     // Before 9.12, go-redis rejects this reply if it has the totals.
-    let line = own.map(|client| client_line(call.backend, call.id, client, call.now, false));
+    let line = own.map(|own| client_line(clients, subscriptions, own, call.now, false));
     Ok(Reply::Text(Bytes::from(line.unwrap_or_default())))
 }
 
@@ -91,8 +92,8 @@ pub fn kill(
     let min_age_s = filter(args, "maxage").and_then(parse_integer).unwrap_or(0);
     let is_shown_as =
         |text: &[u8], address| text == backend.clients.show_address(address).as_bytes();
-    let is_selected = |(id, client): &(ClientId, &Client)| {
-        (kill.includes_self || Some(*id) != caller)
+    let is_selected = |id, client: &Client| {
+        (kill.includes_self || Some(id) != caller)
             && !client.is_cut_off()
             // A proxy would take the loss of its probes for the failure of this node.
             && (client.profile.last_command != "proxy|status" || kill.id.is_some() || address.is_some())
@@ -100,20 +101,19 @@ pub fn kill(
             && user.is_none_or(|user| user == client.user().as_bytes())
             && name.is_none_or(|name| name == client.settings.name.as_bytes())
             && host.is_none_or(|host| host == client.info.address.ip().to_string().as_bytes())
-            && kill.kind.is_none_or(|kind| kind == kind_of(&backend.subscriptions, *id))
+            && kill.kind.is_none_or(|kind| kind == kind_of(&backend.subscriptions, id))
             && address.is_none_or(|text| is_shown_as(text, client.info.address))
             && local.is_none_or(|text| is_shown_as(text, client.info.local_address))
     };
     // Avoid a scan: thousands of clients may be killed by ID, one command each.
-    let named = |number| {
-        let id = backend.clients.find_by_number(number)?;
-        Some((id, backend.clients.get(id)?))
-    };
-    let selected: Vec<ClientId> = match kill.id {
-        Some(number) => named(number).filter(is_selected).map(|(id, _)| id).into_iter().collect(),
+    let selected = match kill.id {
+        Some(number) => {
+            let is_meant = |id: &_| backend.clients.get(*id).is_some_and(|it| is_selected(*id, it));
+            Vec::from_iter(backend.clients.find_by_number(number).filter(is_meant))
+        }
         None => {
-            charge_client_scan(backend);
-            backend.clients.iter_with_ids().filter(is_selected).map(|(id, _)| id).collect()
+            charge_client_scan(&backend.clients, &backend.replica);
+            backend.clients.select(is_selected)
         }
     };
     for id in &selected {
@@ -135,7 +135,7 @@ fn pause(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 }
 
 fn unpause(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
-    call.waits.pause.end(&mut call.waits.timers, call.backend);
+    call.waits.pause.end(&mut call.waits.timers, &mut call.backend.clients, &call.backend.replica);
     Ok(Reply::OK)
 }
 

@@ -82,7 +82,7 @@ fn own_tally(call: &mut NodeCall<'_>, args: Args<'_>, merge: Merge) -> Outcome<T
     Ok(Tally { merge, reply, awaited: Vec::new(), if_silent: None })
 }
 
-fn ask_peers(call: &mut NodeCall<'_>, args: Args<'_>, tally: Tally) -> Outcome {
+pub(super) fn ask_peers(call: &mut NodeCall<'_>, args: Args<'_>, tally: Tally) -> Outcome {
     let Some(origin) = call.origin else {
         return Ok(Tally { if_silent: None, ..tally }.finish());
     };

@@ -33,9 +33,8 @@ fn auth(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     if access::has_needless_password(call.backend, call.id, args) {
         return Err(CommandError::NoPassword.into());
     }
-    Ok(access::log_in(call.backend, call.now, call.id, credentials(args))
-        .err()
-        .unwrap_or(Reply::OK))
+    let result = access::log_in(call.backend, call.now, call.id, credentials(args));
+    Ok(result.err().unwrap_or(Reply::OK))
 }
 
 /// The reply is in the protocol that the command requests.

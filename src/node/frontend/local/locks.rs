@@ -3,7 +3,8 @@
 //! The node reads the locks after a barrier, and then asks its peers for the waiters of those keys.
 //! The question is [`QUESTION`], a database and the keys. The answer has one row for each waiter.
 
-use super::{Handlers, NodeCall, now_or_later};
+use super::cluster_view::ask_peers;
+use super::{Handlers, NodeCall};
 use crate::kv::commands::server::locks::{Finder, parse_list};
 use crate::kv::dispatch::Outcome;
 use crate::node::frontend::waiting::Waits;
@@ -18,9 +19,7 @@ pub const HANDLERS: Handlers = &[("lockinfo", report), ("locklist", report)];
 pub const QUESTION: &[u8] = b"lock waiters";
 
 fn report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    if let Err(why) = call.backend.check_following() {
-        return Ok(why.reply());
-    }
+    call.backend.check_following()?;
     let (origin, replica) = (call.slot()?, &call.backend.replica);
     let (database, store) = (origin.scope.database, replica.store());
     let finder = Finder {
@@ -47,15 +46,7 @@ fn report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         merge: Merge::Locks(Box::new(report)),
         if_silent: None,
     };
-    let Waits { census, timers, .. } = &mut *call.waits;
-    now_or_later(census.begin(
-        timers,
-        call.backend,
-        call.now,
-        (origin, question),
-        tally,
-        call.effects,
-    ))
+    ask_peers(call, question, tally)
 }
 
 /// This node's answer to the question.

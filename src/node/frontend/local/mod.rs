@@ -32,9 +32,11 @@ use std::sync::LazyLock;
 
 pub(super) use cluster_view::answer_peer;
 
+use super::access;
 use super::data::{DataPath, Routing};
 use super::waiting::Waits;
-use crate::kv::dispatch::{Handler, LocalCall, Outcome, Spec, Stop};
+use super::waiting::progress::Goal;
+use crate::kv::dispatch::{ConnectionSettings, Handler, LocalCall, Outcome, RunLocal, Spec, Stop};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
@@ -79,16 +81,6 @@ fn now_or_later(reply: Option<Reply>) -> Outcome {
     reply.ok_or(Stop::Pause)
 }
 
-/// The reply for a handler's result, unless it comes later.
-fn reply_of(outcome: Outcome) -> Option<Reply> {
-    match outcome {
-        Ok(reply) => Some(reply),
-        Err(Stop::Invalid(error)) => Some(error.reply()),
-        Err(Stop::Error(text)) => Some(Reply::Error(text)),
-        Err(Stop::Pause) => None,
-    }
-}
-
 /// What local commands ask of the process around the node.
 #[derive(Debug)]
 pub struct ProcessControl {
@@ -116,27 +108,45 @@ impl NodeCall<'_> {
     /// Runs a local command. Returns its reply, unless that comes later.
     pub fn run(&mut self, command: &Spec, args: Args<'_>) -> Option<Reply> {
         let outcome = match command.handler {
-            Handler::Local(run) => run(&mut self.local_call(), args),
+            Handler::Local(run) => self.run_local(run, args),
             _ => BY_NAME[&(command.name.len(), command.name)](self, args),
         };
-        reply_of(outcome)
+        match outcome {
+            Ok(reply) => Some(reply),
+            Err(Stop::Invalid(error)) => Some(error.reply()),
+            Err(Stop::Error(text)) => Some(Reply::Error(text)),
+            Err(Stop::Pause) => None,
+        }
     }
 
-    fn local_call(&mut self) -> LocalCall<'_> {
+    fn run_local(&mut self, run: RunLocal, args: Args<'_>) -> Outcome {
         let memory_limit = self.backend.memory_limit();
         let Backend { replica, config, clients, subscriptions, .. } = &mut *self.backend;
-        let client = clients.find(self.id).expect("a client leaves only between commands");
-        LocalCall {
+        let (connection, client_id, user) = if self.id == scripts::NO_CLIENT {
+            (&mut ConnectionSettings::default(), 0, "")
+        } else {
+            let client = clients.find(self.id).expect("a client leaves only between commands");
+            (&mut client.settings, client.info.id, client.login.user())
+        };
+        let mut call = LocalCall {
             table: &TABLE,
             store: replica.store(),
             config,
             memory_limit,
             keyspace_events: subscriptions.events.flags(config),
-            connection: &mut client.settings,
-            client_id: client.info.id,
-            user: client.login.user(),
+            connection,
+            client_id,
+            user,
             unix_time: replica.unix_time(self.now),
-        }
+        };
+        run(&mut call, args)
+    }
+
+    /// Whether the client has the permission for the command with this name.
+    fn may_run(&self, name: &[u8], args: Args<'_>) -> bool {
+        let call = (TABLE.find(name).expect("it is declared"), args);
+        let client = self.backend.clients.get(self.id);
+        client.is_some_and(|client| access::check(self.backend, client, call).is_ok())
     }
 
     /// The connection that has sent the command.
@@ -147,6 +157,13 @@ impl NodeCall<'_> {
     /// The reply slot of a command that cannot run in a transaction.
     fn slot(&self) -> Outcome<Origin> {
         Ok(self.origin.ok_or(CommandError::NotInMulti)?)
+    }
+
+    /// Blocks the connection until it has reached `goal`, or times out at `until`.
+    fn block(&mut self, origin: Origin, goal: Goal, until: Instant) -> Outcome {
+        let Waits { progress, timers, .. } = &mut *self.waits;
+        progress.begin(timers, &mut self.backend.clients, origin, goal, until);
+        LATER
     }
 
     fn metrics(&self) -> Metrics<'_> {

@@ -5,7 +5,6 @@ use crate::diagnosis::DRAINING;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
-use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::backend::readiness::NotReady;
@@ -37,15 +36,11 @@ fn is_set(args: Args<'_>, position: usize) -> bool {
 /// As for `/readyz`, a node that is only short of memory or disk space is ready. A proxy never
 /// uses a contradicted node, and uses a draining one last, so those reasons come first and last.
 fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    let backend = &mut *call.backend;
-    backend.subscriptions.keep_history_for(call.id, is_set(args, 2));
+    call.backend.subscriptions.keep_history_for(call.id, is_set(args, 2));
+    let (backend, client) = (&*call.backend, call.backend.clients.get(call.id));
+    let is_remote = client.is_some_and(|it| access::needs_password(&backend.config, it));
     let verdict = match backend.readiness(call.now, call.data.gateway.id().is_some()) {
-        Ok(()) | Err(NotReady::Full(_)) => backend.check_logins(
-            backend
-                .clients
-                .get(call.id)
-                .is_some_and(|it| access::needs_password(&backend.config, it)),
-        ),
+        Ok(()) | Err(NotReady::Full(_)) => backend.check_logins(is_remote),
         Err(_) if backend.replica.raft().is_contradicted() => Err(NotReady::Contradicted),
         Err(why) => Err(why),
     };
@@ -54,10 +49,7 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         _ if backend.health.is_draining => Reply::Word(DRAINING),
         _ => Reply::Word("ready"),
     };
-    let nodes = TABLE.find(b"raft|nodes").expect("it is declared");
-    let client = backend.clients.get(call.id);
-    let may_list =
-        client.is_some_and(|client| access::check(backend, client, (nodes, args)).is_ok());
+    let may_list = call.may_run(b"raft|nodes", args);
     let members = backend.shown_members().iter().filter(|_| may_list);
     let members = members.map(|member| {
         Reply::Array(vec![
@@ -138,9 +130,7 @@ fn shorten_wait(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 
 /// The proxy has repeated the connection's subscriptions, and this moves their start back.
 fn resume(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    if let Err(why) = call.backend.check_following() {
-        return Ok(why.reply());
-    }
+    call.backend.check_following()?;
     let operands: Vec<_> = args.iter().skip(3).collect();
     let cursor = |bytes: &[u8]| Cursor::decode(bytes).ok_or(CommandError::Syntax);
     let (newer, []) = operands[2..].as_chunks() else { return Err(CommandError::Syntax.into()) };
@@ -159,9 +149,7 @@ fn resume(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     };
     let client = call.client();
     client.last_write = applied;
-    if is_set(args, 2) {
-        client.block.watched_key_changed();
-    }
+    client.block.has_changed |= is_set(args, 2);
     let Backend { subscriptions, replica, .. } = &mut *call.backend;
     Ok(subscriptions.resume(replica, call.id, &resumption).err().unwrap_or(Reply::OK))
 }

@@ -6,14 +6,13 @@ use super::{Handlers, LATER, NodeCall};
 use crate::diagnosis::Report;
 use crate::kv::commands::server::{fence, membership};
 use crate::kv::dispatch::{Outcome, Target};
-use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::readiness::NotReady;
 use crate::node::backend::{Backend, notes};
 use crate::node::effect::Effect;
+use crate::node::frontend::blockers;
 use crate::node::frontend::data::DataPath;
 use crate::node::frontend::waiting::Waits;
-use crate::node::frontend::{access, blockers};
 use crate::node::snapshots::log_export;
 use crate::node::telemetry::metrics::Metrics;
 use crate::node::telemetry::{info, report};
@@ -45,10 +44,8 @@ pub const HANDLERS: Handlers = &[
 
 fn render_report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let (metrics, peers) = (call.metrics(), &call.backend.telemetry.peer_reports);
-    let list = TABLE.find(b"client|list").expect("it is declared");
     let client = call.backend.clients.get(call.id);
-    let shows_clients =
-        client.is_some_and(|it| access::check(call.backend, it, (list, args)).is_ok());
+    let shows_clients = call.may_run(b"client|list", args);
     let user = client.and_then(|it| call.backend.replica.store().users().get(it.user().as_bytes()));
     let permitted = |mut report: Report| {
         if !shows_clients {
@@ -133,9 +130,7 @@ fn request_scrub(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
 
 fn request_comparison(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let backend = &mut *call.backend;
-    if let Err(why) = backend.check_following() {
-        return Ok(why.reply());
-    }
+    backend.check_following()?;
     backend.comparison.request(&backend.replica);
     backend.repeat_compare_request(call.now, call.effects);
     Ok(Reply::OK)
@@ -143,10 +138,7 @@ fn request_comparison(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
 
 fn send_to_leader(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     if let Some(addresses) = membership::parse(args)?.request.addresses() {
-        call.backend
-            .config
-            .check_peer(&addresses.peer)
-            .map_err(|problem| format!("ERR {problem}"))?;
+        call.backend.config.check_peer(&addresses.peer).map_err(|why| format!("ERR {why}"))?;
     }
     let (origin, Backend { members, clients, .. }) = (call.slot()?, &mut *call.backend);
     members.submit_admin(clients, call.now, origin, args, call.effects);
@@ -157,9 +149,7 @@ fn send_to_leader(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 fn log_fence(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let (origin, own) = (call.slot()?, call.backend.members.lineage());
     let (named, successor) = fence::parse(args)?;
-    if let Err(why) = call.backend.check_following() {
-        return Ok(why.reply());
-    }
+    call.backend.check_following()?;
     if named != own {
         return Err(format!(
             "ERR this cluster has the lineage {}, not {}; send the command to a node of the \

@@ -6,7 +6,6 @@
 
 use super::server::wait_aof_reply;
 use super::{NodeCall, ProcessControl};
-use crate::kv::dispatch::{ConnectionSettings, Handler, LocalCall};
 use crate::kv::state::scripts::Question;
 use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
@@ -18,7 +17,7 @@ use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant};
 
 /// A script has no connection of its own, and its client may be on another node.
-const NO_CLIENT: ClientId = ClientId { slot: u32::MAX, generation: 0 };
+pub(super) const NO_CLIENT: ClientId = ClientId { slot: u32::MAX, generation: 0 };
 
 /// Answers the question of a paused script, if there is one.
 #[inline]
@@ -43,24 +42,9 @@ fn run(mut call: NodeCall<'_>, args: Args<'_>) -> Reply {
     let command = TABLE.named(args).expect("the script's host has resolved it");
     // Nobody sees a script's effects or its reply before a majority has synced them.
     let replicas = call.backend.replica.raft().membership().voters().count() / 2;
-    match (command.name, command.handler) {
-        ("wait", _) => Reply::count(replicas),
-        ("waitaof", _) => wait_aof_reply(replicas),
-        (_, Handler::Local(run)) => {
-            let backend = &*call.backend;
-            let mut local = LocalCall {
-                table: &TABLE,
-                store: backend.replica.store(),
-                config: &backend.config,
-                memory_limit: backend.memory_limit(),
-                keyspace_events: backend.subscriptions.events.flags(&backend.config),
-                connection: &mut ConnectionSettings::default(),
-                client_id: 0,
-                user: "",
-                unix_time: backend.replica.unix_time(call.now),
-            };
-            super::reply_of(run(&mut local, args)).expect("a local handler does not pause")
-        }
+    match command.name {
+        "wait" => Reply::count(replicas),
+        "waitaof" => wait_aof_reply(replicas),
         _ => call.run(command, args).expect("no reply can come later without a slot"),
     }
 }

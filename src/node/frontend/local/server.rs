@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Handlers, LATER, NodeCall, now_or_later};
+use super::{Handlers, NodeCall, now_or_later};
 use crate::kv::commands::server::clients::Paused;
 use crate::kv::commands::server::general::{self, Debug};
 use crate::kv::dispatch::Outcome;
@@ -15,12 +15,13 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::effect::Effect;
 use crate::node::frontend::waiting::Waits;
-use crate::node::frontend::waiting::progress::replicas_now;
+use crate::node::frontend::waiting::progress::{Goal, awaited_index, deadline, replicas_with};
 use crate::node::replies::SILENCE;
 use crate::node::telemetry::info;
 use crate::node::telemetry::slowlog::Slowlog;
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply, escape_echo};
+use crate::types::Instant;
 
 pub const HANDLERS: Handlers = &[
     ("info", |call, args| Ok(info::render(&call.metrics(), args))),
@@ -48,17 +49,20 @@ pub const HANDLERS: Handlers = &[
     ("memory|stats", |call, _| Ok(memory_stats(call.backend))),
 ];
 
-/// In a transaction, it replies with the current count instead of waiting.
-fn wait(
-    call: &mut NodeCall<'_>,
-    (replicas, ms): (usize, u64),
-    reply: fn(usize) -> Reply,
-) -> Outcome {
+/// `WAIT` and `WAITAOF`. All earlier commands of the connection must have been answered. In a
+/// transaction, it replies with the current count instead of waiting.
+fn wait(call: &mut NodeCall<'_>, (wanted, ms): (usize, u64), reply: fn(usize) -> Reply) -> Outcome {
     let waited_ms = std::mem::take(&mut call.client().waited_ms);
-    let request = (replicas, ms.saturating_sub(waited_ms).max(ms.min(1)));
-    let Some(origin) = call.origin else { return Ok(reply(replicas_now(call.backend, call.id))) };
-    let Waits { progress, timers, .. } = &mut *call.waits;
-    now_or_later(progress.begin_wait(timers, call.backend, call.now, origin, request, reply))
+    let until = deadline(call.now, ms, waited_ms);
+    let (last_write, replica) = (call.client().last_write, &call.backend.replica);
+    let index = awaited_index(replica, last_write);
+    let count = replicas_with(replica, index);
+    let may_wait = call.waits.progress.len() < limits::WAITING_CLIENTS
+        && (until != Instant::NEVER || replica.raft().is_leader());
+    match call.origin.filter(|_| count < wanted && may_wait) {
+        Some(origin) => call.block(origin, Goal::Replicas { wanted, index, reply }, until),
+        None => Ok(reply(count)),
+    }
 }
 
 pub(super) fn wait_aof_reply(replicas: usize) -> Reply {
@@ -68,10 +72,12 @@ pub(super) fn wait_aof_reply(replicas: usize) -> Reply {
 fn save(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let origin = call.slot()?;
     match call.backend.snapshots.raft_snapshot(&call.backend.replica) {
-        Reply::OK => call.waits.progress.begin_save(call.backend, origin),
-        refused => return Ok(refused),
+        Reply::OK => {
+            let through = call.backend.replica.machine().snapshot_point().0.index;
+            call.block(origin, Goal::Snapshot(through), Instant::NEVER)
+        }
+        refused => Ok(refused),
     }
-    LATER
 }
 
 fn save_in_background(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
@@ -121,13 +127,11 @@ fn debug(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     match general::debug(args)? {
         // This pauses all clients of this node, but Raft continues. SIGSTOP suspends a whole node.
         Debug::Sleep(ms) => {
-            let (origin, Waits { pause, progress, timers, .. }) = (call.slot()?, &mut *call.waits);
+            let (origin, Waits { pause, timers, .. }) = (call.slot()?, &mut *call.waits);
             if pause.begin(timers, call.now, ms, Paused::All) {
                 pause.cause = ("DEBUG SLEEP", call.backend.clients.sender(call.id));
             }
-            let until = call.now.after(Duration::from_millis(ms));
-            progress.begin_sleep(timers, &mut call.backend.clients, origin, until);
-            LATER
+            call.block(origin, Goal::Time, call.now.after(Duration::from_millis(ms)))
         }
         Debug::SetActiveExpire => Ok(Reply::OK),
         Debug::Log(text) => {

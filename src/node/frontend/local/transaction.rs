@@ -137,7 +137,7 @@ fn exec(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     call.origin = None;
     let composite = build_composite(call, &transaction, guard.as_deref());
     let oldest = call.client().oldest();
-    call.backend.subscriptions.trackers_mut().note_exec(origin, oldest);
+    call.backend.subscriptions.trackers.note_exec(origin, oldest);
     let whole = (TABLE.exec(transaction.effect), composite.args());
     let sizes = call.backend.replica.store().sizes();
     if whole.1.encoded().len() > sizes.command_bytes {

@@ -36,14 +36,12 @@ impl Waits {
         cause: Cause,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let Some(event) = backend.clients.get(id).and_then(Client::blocked_on) else {
-            return false;
-        };
+        let Some(client) = backend.clients.get(id) else { return false };
+        let Some(event) = client.blocked_on() else { return false };
         let Waits { timers, blocking, progress, .. } = self;
         let error = || Reply::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into());
         // A proxy continues the wait on another node, so it must not end early.
-        let is_proxied = backend.clients.is_proxied(id);
-        let is_http = backend.clients.get(id).is_some_and(|client| client.is_http);
+        let Client { is_proxied, is_http, .. } = *client;
         match (event, cause) {
             (Event::Data, Cause::Disconnected) => {
                 blocking.keep_place(timers, id);

@@ -16,7 +16,7 @@ use super::{Timer, Timers};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::node::backend::{Backend, notes};
-use crate::node::clients::Origin;
+use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::proto::admin::{decode_args, encode_args};
 use crate::proto::args::Args;
@@ -66,7 +66,7 @@ pub struct Tally {
 /// A peer's command, after its number.
 pub struct Question(Vec<u8>);
 
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub struct Census {
     queries: BTreeMap<u64, (Origin, Tally)>,
     /// The questions that wait for `scan` to be answered, with the numbers of their queries.
@@ -88,13 +88,7 @@ pub fn reachable_peers(backend: &Backend) -> Vec<ServerId> {
 
 impl Census {
     pub fn new(seed: u64) -> Census {
-        Census {
-            queries: BTreeMap::new(),
-            unsent: VecDeque::new(),
-            scan: None,
-            next_id: seed / 2,
-            incoming: BTreeMap::new(),
-        }
+        Census { next_id: seed / 2, ..Census::default() }
     }
 
     #[inline]
@@ -197,7 +191,7 @@ impl Census {
         while let Some((&id, (_, oldest))) = self.queries.first_key_value()
             && !oldest.awaited.iter().any(|peer| is_reachable(backend, *peer))
         {
-            self.answer(timers, backend, id, effects);
+            self.answer(timers, &mut backend.clients, id, effects);
         }
     }
 
@@ -205,14 +199,14 @@ impl Census {
     pub(super) fn answer(
         &mut self,
         timers: &mut Timers,
-        backend: &mut Backend,
+        clients: &mut Clients,
         id: u64,
         effects: &mut Vec<Effect>,
     ) {
         timers.stop(&Timer::Census(id));
         self.scan.take_if(|scan| *scan == id);
         if let Some((origin, tally)) = self.queries.remove(&id) {
-            backend.clients.answer(origin, tally.finish(), effects);
+            clients.answer(origin, tally.finish(), effects);
         }
     }
 }
@@ -289,11 +283,8 @@ impl Tally {
 
     pub fn finish(self) -> Reply {
         let has_found = matches!(self.reply, Reply::Integer(1..));
-        match (
-            self.if_silent.filter(|_| !self.awaited.is_empty() && !has_found),
-            self.merge,
-            self.reply,
-        ) {
+        let error = self.if_silent.filter(|_| !self.awaited.is_empty() && !has_found);
+        match (error, self.merge, self.reply) {
             (Some(error), ..) => error,
             (_, Merge::Found, Reply::Integer(0)) => CommandError::NoSuchClient.reply(),
             (_, Merge::Found, Reply::Integer(_)) => Reply::OK,

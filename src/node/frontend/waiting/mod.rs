@@ -66,7 +66,7 @@ pub enum Timer {
 pub type Timers = TimerTable<Timer>;
 
 /// The waiting commands of all connections, by what they wait for.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub struct Waits {
     pub timers: Timers,
     pub barriers: Barriers,
@@ -79,15 +79,7 @@ pub struct Waits {
 
 impl Waits {
     pub fn new(seed: u64) -> Waits {
-        Waits {
-            timers: Timers::default(),
-            barriers: Barriers::default(),
-            pause: Pause::default(),
-            blocking: Waiters::default(),
-            progress: ProgressWaits::default(),
-            kills: ScriptKills::default(),
-            census: Census::new(seed),
-        }
+        Waits { census: Census::new(seed), ..Waits::default() }
     }
 
     /// Whether no command that was routed waits here for its reply.
@@ -178,12 +170,14 @@ impl Waits {
                 _ => self.progress.end(timers, backend, id, None, effects),
             },
             Timer::Places => self.blocking.places.age(timers, now),
-            Timer::Pause => self.pause.end(timers, backend),
+            Timer::Pause => self.pause.end(timers, &mut backend.clients, &backend.replica),
             Timer::LeaderBusy => data.busy.is_held_by_leader = false,
             Timer::ScriptKill(number) => {
-                self.kills.time_out(timers, &mut backend.clients, number, effects)
+                self.kills.answer(timers, &mut backend.clients, number, None, effects)
             }
-            Timer::Census(number) => self.census.answer(timers, backend, number, effects),
+            Timer::Census(number) => {
+                self.census.answer(timers, &mut backend.clients, number, effects)
+            }
         }
     }
 

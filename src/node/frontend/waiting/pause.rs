@@ -6,8 +6,9 @@ use super::{Timer, Timers};
 use crate::diagnosis::{ClientPause, Sender};
 use crate::kv::commands::server::clients::Paused;
 use crate::limits;
-use crate::node::backend::Backend;
+use crate::node::clients::Clients;
 use crate::node::frontend::client_list::charge_client_scan;
+use crate::node::replica::Replica;
 use crate::types::Instant;
 
 #[derive(Default, Debug)]
@@ -35,11 +36,11 @@ impl Pause {
         self.current.replace((until, paused)) != self.current
     }
 
-    pub fn end(&mut self, timers: &mut Timers, backend: &mut Backend) {
+    pub fn end(&mut self, timers: &mut Timers, clients: &mut Clients, replica: &Replica) {
         self.current = None;
         timers.stop(&Timer::Pause);
-        charge_client_scan(backend);
-        backend.clients.end_pause();
+        charge_client_scan(clients, replica);
+        clients.end_pause();
     }
 
     /// Makes a current pause permanent, because the node is stopping.

@@ -11,12 +11,10 @@ use std::time::Duration;
 
 use super::{Timer, Timers};
 use crate::diagnosis::FILES_LOST;
-use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Clients, Event, Origin};
 use crate::node::effect::Effect;
 use crate::node::replica::Replica;
-use crate::node::subscriptions::Read;
 use crate::proto::reply::Reply;
 use crate::testing::recount;
 use crate::types::{ClientId, Instant, LogIndex};
@@ -29,7 +27,7 @@ pub enum Goal {
         index: LogIndex,
         reply: fn(usize) -> Reply,
     },
-    /// The client's [`Read`] has found changes.
+    /// The client's [`Read`](crate::node::subscriptions::Read) has found changes.
     Changes,
     /// A snapshot includes this entry.
     Snapshot(LogIndex),
@@ -61,71 +59,32 @@ impl ProgressWaits {
         self.goals.keys().copied()
     }
 
-    /// `WAIT` and `WAITAOF`. Returns the reply if there is no need to wait. All earlier commands of
-    /// the connection must have been answered.
-    pub fn begin_wait(
-        &mut self,
-        timers: &mut Timers,
-        backend: &mut Backend,
-        now: Instant,
-        origin: Origin,
-        (wanted, timeout_ms): (usize, u64),
-        reply: fn(usize) -> Reply,
-    ) -> Option<Reply> {
-        let id = origin.client;
-        let index = last_write_of(backend, id);
-        let count = replicas_with(&backend.replica, index);
-        let is_full = self.len() >= limits::WAITING_CLIENTS;
-        let until = now.after(Duration::from_millis(timeout_ms));
-        // A timeout beyond the range of the clock counts as none.
-        let is_endless = timeout_ms == 0 || until == Instant::NEVER;
-        if count >= wanted || is_full || is_endless && !backend.replica.raft().is_leader() {
-            return Some(reply(count));
-        }
-        match is_endless {
-            true => _ = self.endless.insert(id),
-            false => timers.set(Timer::Blocked(id), until),
-        }
-        self.replicas.entry(wanted).or_default().insert((index, id));
-        self.goals.insert(id, Goal::Replicas { wanted, index, reply });
-        backend.clients.block(origin, Event::Replicas);
-        None
-    }
-
-    /// `KREAD`, which times out at `until`.
-    pub fn begin_read(
-        &mut self,
-        timers: &mut Timers,
-        backend: &mut Backend,
-        origin: Origin,
-        read: Read,
-        until: Instant,
-    ) {
-        timers.set(Timer::Blocked(origin.client), until);
-        backend.subscriptions.reads.begin(origin.client, read);
-        self.goals.insert(origin.client, Goal::Changes);
-        backend.clients.block(origin, Event::Changes);
-    }
-
-    /// `SAVE`, whose snapshot has just been requested.
-    pub fn begin_save(&mut self, backend: &mut Backend, origin: Origin) {
-        let through = backend.replica.machine().snapshot_point().0.index;
-        self.saving.insert(origin.client);
-        self.goals.insert(origin.client, Goal::Snapshot(through));
-        backend.clients.block(origin, Event::Snapshot);
-    }
-
-    /// `DEBUG SLEEP`
-    pub fn begin_sleep(
+    /// Blocks the connection of a command until it has reached `goal`, or times out at `until`.
+    pub fn begin(
         &mut self,
         timers: &mut Timers,
         clients: &mut Clients,
         origin: Origin,
+        goal: Goal,
         until: Instant,
     ) {
-        timers.set(Timer::Blocked(origin.client), until);
-        self.goals.insert(origin.client, Goal::Time);
-        clients.block(origin, Event::Time);
+        let id = origin.client;
+        let event = match goal {
+            Goal::Replicas { wanted, index, .. } => {
+                self.endless.extend((until == Instant::NEVER).then_some(id));
+                self.replicas.entry(wanted).or_default().insert((index, id));
+                Event::Replicas
+            }
+            Goal::Changes => Event::Changes,
+            Goal::Snapshot(_) => {
+                self.saving.insert(id);
+                Event::Snapshot
+            }
+            Goal::Time => Event::Time,
+        };
+        timers.set(Timer::Blocked(id), until);
+        self.goals.insert(id, goal);
+        clients.block(origin, event);
     }
 
     /// Forgets a client without answering it.
@@ -209,10 +168,11 @@ impl ProgressWaits {
     }
 }
 
-/// How many other nodes are known to have the client's last write on disk.
-pub fn replicas_now(backend: &mut Backend, client: ClientId) -> usize {
-    let index = last_write_of(backend, client);
-    replicas_with(&backend.replica, index)
+/// When a command times out that has already waited on other nodes. A timeout of 0, or beyond the
+/// range of the clock, counts as none.
+pub fn deadline(now: Instant, timeout_ms: u64, waited_ms: u64) -> Instant {
+    let left = Duration::from_millis(timeout_ms.saturating_sub(waited_ms).max(1));
+    if timeout_ms == 0 { Instant::NEVER } else { now.after(left) }
 }
 
 fn save_reply(backend: &Backend, through: LogIndex) -> Reply {
@@ -238,13 +198,12 @@ fn save_reply(backend: &Backend, through: LogIndex) -> Reply {
 /// The index that a WAIT waits for. If the connection has not written, the client may have written
 /// through a node that has since failed, so this is the end of the log. (A new leader does not know
 /// at once how much of its log is committed.)
-fn last_write_of(backend: &mut Backend, id: ClientId) -> LogIndex {
-    let last = backend.clients.find(id).map_or(LogIndex::ZERO, |client| client.last_write);
-    if last == LogIndex::ZERO { backend.replica.raft().log().last_index() } else { last }
+pub fn awaited_index(replica: &Replica, last_write: LogIndex) -> LogIndex {
+    if last_write == LogIndex::ZERO { replica.raft().log().last_index() } else { last_write }
 }
 
 /// How many nodes besides the leader are known to have the log up to `index` on disk.
-fn replicas_with(replica: &Replica, index: LogIndex) -> usize {
+pub fn replicas_with(replica: &Replica, index: LogIndex) -> usize {
     replicated_indexes(replica).into_iter().filter(|known| *known >= index).count()
 }
 

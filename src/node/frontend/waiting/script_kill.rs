@@ -9,8 +9,7 @@ use super::{Timer, Timers};
 use crate::kv::error::CommandError;
 use crate::kv::script::Halt;
 use crate::node::backend::{Backend, notes};
-use crate::node::clients::Clients;
-use crate::node::clients::Origin;
+use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::frontend::data::DataPath;
 use crate::node::replica::Replica;
@@ -79,30 +78,19 @@ impl ScriptKills {
         notes::send(backend, from, &PeerNote::Killed { number, has_killed }, effects);
     }
 
-    /// Handles a `killed` note.
-    pub fn answered(
+    /// Answers a command with the result in a `killed` note, or without one after its timeout.
+    pub fn answer(
         &mut self,
         timers: &mut Timers,
         clients: &mut Clients,
         number: u64,
-        has_killed: bool,
-        effects: &mut Vec<Effect>,
-    ) {
-        if let Some(origin) = self.remove(timers, number) {
-            clients.answer(origin, reply(has_killed), effects);
-        }
-    }
-
-    pub(super) fn time_out(
-        &mut self,
-        timers: &mut Timers,
-        clients: &mut Clients,
-        number: u64,
+        has_killed: Option<bool>,
         effects: &mut Vec<Effect>,
     ) {
         let text = "INDOUBT the leader did not answer; its script may or may not have been killed";
-        if let Some(origin) = self.remove(timers, number) {
-            clients.answer(origin, Reply::Error(text.into()), effects);
+        timers.stop(&Timer::ScriptKill(number));
+        if let Some(origin) = self.asked.remove(&number) {
+            clients.answer(origin, has_killed.map_or(Reply::Error(text.into()), reply), effects);
         }
     }
 
@@ -114,12 +102,7 @@ impl ScriptKills {
         effects: &mut Vec<Effect>,
     ) {
         while let Some(&number) = self.asked.keys().next() {
-            self.time_out(timers, clients, number, effects);
+            self.answer(timers, clients, number, None, effects);
         }
-    }
-
-    fn remove(&mut self, timers: &mut Timers, number: u64) -> Option<Origin> {
-        timers.stop(&Timer::ScriptKill(number));
-        self.asked.remove(&number)
     }
 }

@@ -327,11 +327,8 @@ impl Waiters {
                         if !has_unread || waiter.ticket > last_ticket {
                             break;
                         }
-                        self.move_to_back(
-                            timers,
-                            id,
-                            backend.replica.raft().guess_cluster_time(now),
-                        );
+                        let time = backend.replica.raft().guess_cluster_time(now);
+                        self.move_to_back(timers, id, time);
                     }
                 }
             }

@@ -63,14 +63,8 @@ impl Waiter {
     ) {
         let mark = self.mark.filter(|_| !is_on(Mutation::AttemptLosesNumber));
         let command = (self.command.spec, self.command.args());
-        data.route(
-            backend,
-            now,
-            self.origin,
-            command,
-            &Routing { mark, in_batch, barrier: None },
-            effects,
-        );
+        let routing = Routing { mark, in_batch, barrier: None };
+        data.route(backend, now, self.origin, command, &routing, effects);
     }
 
     /// The queue whose elements it takes, or `None` if it only reads, as `XREAD` does.
