@@ -21,7 +21,7 @@ use crate::limits;
 use crate::node::auth::LoggedDenial;
 use crate::node::backend::Backend;
 use crate::node::backend::readiness::NotReady;
-use crate::node::clients::{Candidate, Client, Confirmation, Credentials, Login, Source};
+use crate::node::clients::{Candidate, Client, Clients, Confirmation, Credentials, Login, Source};
 use crate::node::effect::Effect;
 use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
@@ -158,8 +158,8 @@ fn set_login(backend: &mut Backend, id: ClientId, login: Login, candidates: Vec<
 }
 
 /// The login that the client's certificate offers.
-fn certified(backend: &Backend, id: ClientId) -> Option<Candidate> {
-    let client = backend.clients.get(id).filter(|_| backend.config.tls.certificate_login)?;
+fn certified(config: &Settings, clients: &Clients, id: ClientId) -> Option<Candidate> {
+    let client = clients.get(id).filter(|_| config.tls.certificate_login)?;
     Some((client.certificate.clone()?, None))
 }
 
@@ -171,7 +171,7 @@ pub fn certify(backend: &mut Backend, id: ClientId, name: Box<[u8]>) {
 
 /// Gives a connection the login that it has before any `AUTH`: its certificate's user, or none.
 pub(super) fn reset_login(backend: &mut Backend, id: ClientId) {
-    let candidates = Vec::from_iter(certified(backend, id));
+    let candidates = Vec::from_iter(certified(&backend.config, &backend.clients, id));
     let otherwise = if candidates.is_empty() { Login::Anonymous } else { Login::Rejected };
     set_login(backend, id, verify_any(backend, id, &candidates).unwrap_or(otherwise), candidates);
 }
@@ -249,13 +249,13 @@ fn refuse_login(backend: &mut Backend, now: Instant, id: ClientId, name: &[u8]) 
 pub(super) fn log_in_http(backend: &mut Backend, now: Instant, id: ClientId, token: Option<&[u8]>) {
     let candidate = |name: &[u8], password| (name.into(), Some(PasswordHash::of(password)));
     let default = DEFAULT.as_bytes();
-    let candidates = token.map_or(Vec::from_iter(certified(backend, id)), |token| {
-        match token.iter().position(|byte| *byte == b':') {
+    let certified = Vec::from_iter(certified(&backend.config, &backend.clients, id));
+    let candidates =
+        token.map_or(certified, |token| match token.iter().position(|byte| *byte == b':') {
             Some(0) => vec![candidate(default, &token[1..])],
             Some(at) => vec![candidate(default, token), candidate(&token[..at], &token[at + 1..])],
             None => vec![candidate(default, token)],
-        }
-    });
+        });
     let login = match (verify_any(backend, id, &candidates), candidates.last()) {
         (Some(login), _) => login,
         (None, None) => Login::Anonymous,

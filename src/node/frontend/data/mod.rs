@@ -380,7 +380,7 @@ impl DataPath {
         let grace = self.busy.grace_until(&backend.config, timeout);
         let failure = self.gateway.deadline(timeout).min(self.reads.deadline(timeout)).max(grace);
         let read_resend = self.reads.resend_deadline(backend.config.resend_after());
-        failure.min(self.resend_deadline(backend)).min(read_resend)
+        failure.min(self.resend_deadline(&backend.config, &backend.replica)).min(read_resend)
     }
 
     /// Fails the commands that have been undecided for too long, or all of them if `is_exiting`,
@@ -414,7 +414,7 @@ impl DataPath {
             self.reads.time_out(now, timeout, &mut backend.clients, effects);
         }
         self.reads.ask_overdue_again(now, backend.config.resend_after());
-        if now >= self.resend_deadline(backend) {
+        if now >= self.resend_deadline(&backend.config, &backend.replica) {
             self.gateway.resend_unanswered();
         }
         may_fail

@@ -21,6 +21,7 @@
 //! budget it sends empty ones. The cost is one more round trip, and one more copy on every node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use super::gateway::{Gateway, withdrawn};
 use crate::kv::commands::data::mirror;
@@ -269,7 +270,8 @@ impl Uploader {
         }
         let in_flight: BTreeSet<u64> = gateway.unapplied_steps().chain(applying).collect();
         if !is_paused {
-            self.send_parts(gateway, backend, now, &in_flight);
+            let timeout = backend.config.client.request_timeout;
+            self.send_parts(gateway, backend.replica.store(), now, timeout, &in_flight);
         }
         if !in_flight.contains(&UPKEEP) && !backend.replay.is_behind() {
             self.drop_abandoned(gateway, backend, now, &in_flight);
@@ -328,11 +330,11 @@ impl Uploader {
     fn send_parts(
         &mut self,
         gateway: &mut Gateway,
-        backend: &Backend,
+        store: &Store,
         now: Instant,
+        timeout: Duration,
         in_flight: &BTreeSet<u64>,
     ) {
-        let (store, timeout) = (backend.replica.store(), backend.config.client.request_timeout);
         let mut is_idle = true;
         for upload in &mut self.queue {
             if in_flight.contains(&upload.head.id.number) {

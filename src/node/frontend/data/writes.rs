@@ -11,6 +11,7 @@ use super::DataPath;
 use super::gateway::Pending;
 use super::pending_reads::{HeldReads, Responder};
 use super::uploads::Uploader;
+use crate::config::Settings;
 use crate::kv::acl::ANONYMOUS;
 use crate::kv::dispatch::audience::count_receivers;
 use crate::kv::dispatch::logged::{self, Logged};
@@ -216,11 +217,11 @@ impl DataPath {
 
     /// When to resend the pending batches. A leader's own batches are already in its log, unless a
     /// gap shows otherwise.
-    pub(super) fn resend_deadline(&self, backend: &Backend) -> Instant {
-        if backend.replica.raft().is_leader() && !self.gateway.has_seen_gap() {
+    pub(super) fn resend_deadline(&self, config: &Settings, replica: &Replica) -> Instant {
+        if replica.raft().is_leader() && !self.gateway.has_seen_gap() {
             return Instant::NEVER;
         }
-        self.gateway.resend_deadline(backend.config.resend_after(), backend.config.raft.heartbeat)
+        self.gateway.resend_deadline(config.resend_after(), config.raft.heartbeat)
     }
 
     /// Whether the open batch stays open for later turns.

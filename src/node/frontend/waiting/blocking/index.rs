@@ -13,6 +13,7 @@ use super::order::{QueueId, WaiterOrder};
 use super::places::Places;
 use super::queue::{Class, Queue};
 use super::waiter::{Key, Waiter};
+use crate::config::Settings;
 use crate::kv::commands::collections::blocking::Wakes;
 use crate::kv::commands::data::lock::Holder;
 use crate::kv::state::collection::Kind;
@@ -246,11 +247,12 @@ impl Waiters {
     pub(super) fn next_servable(
         &mut self,
         timers: &mut Timers,
-        backend: &Backend,
+        config: &Settings,
+        replica: &Replica,
         now: Instant,
         (key, class, has_changed): (&Key, Class, bool),
     ) -> Option<ClientId> {
-        let (store, own) = (backend.replica.store(), backend.replica.id());
+        let (store, own) = (replica.store(), replica.id());
         if let Some((id, claimed)) = self.queues.get(key).and_then(|it| it.first_unserved(class)) {
             let waiter = &self.by_client[&id];
             let unclaimed = waiter.available(store, key).saturating_sub(claimed);
@@ -262,7 +264,7 @@ impl Waiters {
                 return Some(id);
             } else if let Some((.., slowness)) = ahead().min().filter(|_| unclaimed > 0) {
                 // A job should start soon. A lock waits until a failed leader would be noticed.
-                let raft = &backend.config.raft;
+                let raft = &config.raft;
                 let usual = class.0.map_or(raft.election_timeout.1, |_| 2 * raft.heartbeat);
                 self.deferrals.begin(timers, key, class, now.after(usual * slowness));
                 return None;

@@ -309,9 +309,9 @@ impl Waiters {
         self.mark_expired_locks(backend.replica.store(), now);
         while let Some((key, classes, has_changed)) = self.pop_marked() {
             for class in classes {
-                let last_ticket = self.last_ticket;
+                let (last_ticket, marked) = (self.last_ticket, (&key, class, has_changed));
                 while let Some(id) =
-                    self.next_servable(timers, backend, now, (&key, class, has_changed))
+                    self.next_servable(timers, &backend.config, &backend.replica, now, marked)
                 {
                     let is_lock = class.0.is_none();
                     self.update(timers, id, |waiter| {
