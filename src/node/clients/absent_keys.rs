@@ -71,8 +71,7 @@ impl Clients {
         }
     }
 
-    /// Invalidates all watches, as after a snapshot has replaced the state: any key may have existed
-    /// meanwhile.
+    /// Invalidates all watches when any key may have existed meanwhile, as after a snapshot.
     pub fn reset_absent_keys(&mut self, history: &History) {
         self.absent.position = history.end();
         let watchers = std::mem::take(&mut self.absent.watchers).into_values().flatten();

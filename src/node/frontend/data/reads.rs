@@ -225,7 +225,7 @@ impl Reads {
         self.groups.iter().any(|group| group.state == State::Fresh)
     }
 
-    /// On the leader, assigns a heartbeat round to all fresh groups and to the followers' new requests.
+    /// On the leader, assigns a heartbeat round to the fresh groups and followers' new requests.
     fn wait_for_round(&mut self, round: ReadRound, index: LogIndex) {
         for group in self.groups.iter_mut().filter(|group| group.state == State::Fresh) {
             group.state = State::Local { round, index };

@@ -59,7 +59,8 @@ impl ProgressWaits {
         self.goals.keys().copied()
     }
 
-    /// Blocks the connection of a command until it has reached `goal`, or times out at `until`.
+    /// Blocks the connection of a command until it has reached `goal`, or times out at `until`. The
+    /// caller must already have started the read or requested the snapshot that it waits for.
     pub fn begin(
         &mut self,
         timers: &mut Timers,
