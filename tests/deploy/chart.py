@@ -22,13 +22,24 @@ def render(values):
 
 def pod_specs(values):
     """The pod specs of the server, the backup job and the continuous backup, if they exist."""
-    specs = {kind: item["spec"] for kind, item in render(values).items()}
+    objects = render(values)
+    specs = {kind: item.get("spec") for kind, item in objects.items()}
     owners = [specs["StatefulSet"]]
     if "CronJob" in specs:
         owners.append(specs["CronJob"]["jobTemplate"]["spec"])
     if "Deployment" in specs:
         owners.append(specs["Deployment"])
-    return [owner["template"]["spec"] for owner in owners]
+    return [resolve(owner["template"]["spec"], objects.values()) for owner in owners]
+
+
+def resolve(spec, objects):
+    """Give a pod spec's variables their values from the ConfigMaps, as a container's start does."""
+    maps = {it["metadata"]["name"]: it["data"] for it in objects if it["kind"] == "ConfigMap"}
+    for item in spec["containers"][0]["env"]:
+        if source := item.get("valueFrom", {}).get("configMapKeyRef"):
+            item["value"] = maps[source["name"]][source["key"]]
+            del item["valueFrom"]
+    return spec
 
 
 def environment(container):

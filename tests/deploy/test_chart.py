@@ -4,7 +4,17 @@ import json
 
 import pytest
 import yaml
-from chart import BACKUP, CHART, MUTUAL_TLS, OPEN, SECRETS, TLS, pod_specs, render
+from chart import (
+    BACKUP,
+    CHART,
+    DOMAIN,
+    MUTUAL_TLS,
+    OPEN,
+    SECRETS,
+    TLS,
+    pod_specs,
+    render,
+)
 from commands import DEPLOY, run
 
 
@@ -111,8 +121,10 @@ def test_grace_period_outlasts_the_drain(values, drain_ms, grace_s):
 @pytest.mark.parametrize(
     ("values", "cause"),
     [
-        ("replicas=1", "below initialMembers"),
-        ("join={raftkv-1:7201}", "only for initialMembers=1"),
+        ("settings.discovery.size=1", "follows replicas"),
+        ("extraEnv[0].name=RAFTKV_DISCOVERY_SIZE,extraEnv[0].value=1", "follows replicas"),
+        (f"extraEnv[0].name=RAFTKV_JOIN,extraEnv[0].value=raftkv-1.{DOMAIN}:7201", "own address"),
+        ("join={outside.example:7201}", "RAFTKV_JOIN under extraEnv"),
         ("maintenance.pods={raftkv-3}", "raftkv-0 to raftkv-2"),
         ("maintenance.pods={other-1}", "raftkv-0 to raftkv-2"),
         ("rolloutPartition=-1", "rolloutPartition"),

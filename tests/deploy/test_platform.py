@@ -83,7 +83,7 @@ def test_labels_change_no_selector_and_no_claim_template(value):
     def fixed_parts(chart):
         keys = "selector", "podSelector", "ingress", "volumeClaimTemplates"
         pod = chart.specs["StatefulSet"]
-        specs = [item["spec"].get(key) for item in chart.objects for key in keys]
+        specs = [item.get("spec", {}).get(key) for item in chart.objects for key in keys]
         return specs, pod["affinity"], pod["topologySpreadConstraints"]
 
     plain = Everything()

@@ -19,13 +19,16 @@ class Pods(ExitStack):
         super().__init__()
         self.root, self.image, self.network = root, image, unique_name()
         # `docker stop` would kill a node during the default drain.
-        values += ",settings.client.drain_ms=5000"
-        containers = (spec["containers"][0] for spec in pod_specs(values))
-        self.server, self.backup, self.continuous_backup = containers
+        self.values = f"{values},settings.client.drain_ms=5000"
+        self.scale(3)
         self.running = set()
         run("docker", "network", "create", "--internal", self.network)
         self.callback(run, "docker", "network", "rm", self.network)
         self.callback(lambda: [self.delete(ordinal) for ordinal in list(self.running)])
+
+    def scale(self, replicas):
+        specs = pod_specs(f"{self.values},replicas={replicas}")
+        self.server, self.backup, self.continuous_backup = (it["containers"][0] for it in specs)
 
     def name(self, ordinal):
         return f"{self.network}-{ordinal}"
@@ -130,6 +133,7 @@ def test_cluster_life_cycle(pods):
     assert all(pods.address(ordinal) != before[ordinal] for ordinal in range(3))
     pods.wait_ready()
 
+    pods.scale(4)
     pods.create(3)
     pods.cli(0, "RAFT", "ADD", "4", f"raftkv-3.{DOMAIN}:7201", f"raftkv-3.{DOMAIN}:7101")
     pods.wait_ready()

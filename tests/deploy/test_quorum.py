@@ -29,8 +29,7 @@ def set_states(states):
 
 
 def install(states, *flags, chart=CHART):
-    size = f"--set=replicas={len(states)},initialMembers={len(states)}"
-    run("helm", "install", "raftkv", chart, size, *flags)
+    run("helm", "install", "raftkv", chart, f"--set=replicas={len(states)}", *flags)
     set_states(states)
     return Pods()
 
@@ -214,30 +213,46 @@ def test_scaling_works_while_a_pod_is_unready():
     pods.expect()
 
 
-def test_shrinking_keeps_a_quorum_of_the_members():
+def test_shrinking_deletes_no_member():
     """A pod becomes unready once RAFT REMOVE has removed its node."""
-    install("-++++")
-    assert "RAFT REMOVE" in refusal("--set=replicas=3,initialMembers=3")
+    pods = install("-++++")
+    assert "RAFT REMOVE" in refusal("--set=replicas=3")
     set_states("+++++")
-    assert "RAFT REMOVE" in refusal("--set=replicas=2,initialMembers=2")
-    # Three of five voters remain, but the new initialMembers would restart them.
-    assert "RAFT REMOVE" in refusal("--set=replicas=3,initialMembers=3")
+    assert "RAFT REMOVE" in refusal("--set=replicas=2")
+    assert "still members: raftkv-3, raftkv-4." in refusal("--set=replicas=3")
+    # After a recovery, one pod has the only copy of the data.
+    set_states("---+-")
+    assert "still members: raftkv-3." in refusal("--set=replicas=3")
     set_states("+++--")
-    upgrade("--set=replicas=3,initialMembers=3")
+    wait_for("the status", lambda: get("statefulset/raftkv")["status"].get("readyReplicas") == 3)
+    assert "delete pod" not in upgrade("--set=replicas=3")
+    pods.expect()
 
 
-def test_initial_members_cannot_be_raised():
-    install("+++")
-    assert "Keep initialMembers=3" in refusal("--set=replicas=5,initialMembers=5")
+def test_notes_add_only_the_new_pods():
+    assert "RAFT ADD" not in run("helm", "install", "raftkv", CHART, "--set=replicas=4")
+    set_states("++++")
+    pods = Pods()
+    notes = upgrade("--set=replicas=6")
+    assert re.findall(r"RAFT ADD (\d) raftkv-(\d)", notes) == [("5", "4"), ("6", "5")]
+    assert "delete pod" not in notes
+    assert get("configmap/raftkv-pods")["data"]["count"] == "6"
+    set_states("++++++")
+    pods.expect()
+    assert "RAFT ADD" not in upgrade()
+    run("kubectl", "scale", "statefulset/raftkv", "--replicas=0")
+    assert "RAFT ADD" not in upgrade("--force-conflicts")
 
 
-def test_grown_cluster_needs_join():
+def test_notes_restart_a_single_pod_before_it_grows():
     install("+")
     notes = upgrade("--set=replicas=3")
-    assert notes.index("join=") < notes.index("RAFT ADD")
-    set_states("+++")
-    flag = re.search(r"Add --set '(.*)'", refusal("--set=image.tag=v2"))[1]
-    assert "join=" not in upgrade("--set", flag)
+    assert notes.index("delete pod raftkv-0\n") < notes.index("rkv-cli RAFT ADD")
+
+
+def test_notes_restart_the_pods_that_wait_for_deleted_ones():
+    install("-----")
+    assert upgrade("--set=replicas=3").endswith("delete pod raftkv-0 raftkv-1 raftkv-2")
 
 
 def test_network_policy_of_a_running_release_needs_clients():

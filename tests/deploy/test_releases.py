@@ -5,7 +5,7 @@ import json
 import subprocess
 
 import pytest
-from chart import CHART, DOMAIN, environment
+from chart import CHART, DOMAIN, environment, resolve
 from chroot import container, volume
 from commands import DEPLOY, background, manual_section, run, shell_blocks
 from harness import BIN, Cluster, wait_for
@@ -26,7 +26,9 @@ def get(*arguments):
 
 
 def pod_spec():
-    return get("statefulset/raftkv")["spec"]["template"]["spec"]
+    """The spec of a pod that starts now."""
+    spec = get("statefulset/raftkv")["spec"]["template"]["spec"]
+    return resolve(spec, get("configmaps")["items"])
 
 
 def min_ready_s():
@@ -99,6 +101,17 @@ def test_upgrade_refuses_the_invalid_values_of_a_release_until_they_are_fixed(tm
     assert "raftkv/warnings" not in get("statefulset/raftkv")["metadata"]["annotations"]
     run("helm", "rollback", "raftkv", "1")
     assert get("statefulset/raftkv")["spec"] == installed
+
+
+def test_upgrade_drops_no_join_that_names_a_node_outside_the_release(tmp_path):
+    values = "--set=replicas=1,initialMembers=1,join={outside.example:7201}"
+    run("helm", "install", "raftkv", released_chart(RELEASE_070, tmp_path), values)
+    upgrade = ("helm", "upgrade", "raftkv", CHART, "--reuse-values", OPT_OUT)
+    with pytest.raises(ChildProcessError, match=r"outside.example:7201; add --set-json 'join=\[]'"):
+        run(*upgrade)
+    variable = "--set=extraEnv[0].name=RAFTKV_JOIN,extraEnv[0].value=outside.example:7201"
+    run(*upgrade, "--set-json=join=[]", variable)
+    assert environment(pod_spec()["containers"][0])["RAFTKV_JOIN"] == "outside.example:7201"
 
 
 def test_documented_correction_of_a_volume_size_keeps_the_pods(tmp_path):
@@ -251,10 +264,12 @@ def test_documented_growth_from_one_pod_and_back(tmp_path):
     _, script = shell_blocks(manual_section("KUBERNETES.md", "Scale"))
     first, *others = hosts = [f"{pod}.{DOMAIN}" for pod in PODS]
 
-    run("helm", "install", "raftkv", CHART, "--set=replicas=1,initialMembers=1")
+    run("helm", "install", "raftkv", CHART, "--set=replicas=1")
     set_ready("raftkv-0", True)
     single = pod_spec()
+    uid = get("pod/raftkv-0")["metadata"]["uid"]
     run(*shell(script))
+    wait_for("the restart", lambda: get("pod/raftkv-0")["metadata"]["uid"] != uid)
     alone, joined = (environment(it["containers"][0]) | SHORT_DRAIN for it in (single, pod_spec()))
     with Network(tmp_path, IPV4, mounted_secrets(single, tmp_path)) as network:
         network.start(first, alone)

@@ -16,6 +16,7 @@ from chart import (
     environment,
     pod_specs,
     render,
+    resolve,
 )
 from commands import manual_section, run, shell_blocks
 from harness import BIN, ReplyError, wait_for
@@ -103,6 +104,7 @@ def test_new_installation_is_closed(tmp_path):
     assert endpoint["authorization"]["credentials"] == credentials
     assert "tlsConfig" not in endpoint
     backup = get("deployment/raftkv-continuous-backup")["spec"]["template"]["spec"]
+    backup = resolve(backup, get("configmaps")["items"])
     job = get("cronjob/raftkv-backup")["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     assert mounted_secrets(backup, tmp_path) == mounted_secrets(job, tmp_path) == mounts
 
@@ -278,7 +280,8 @@ def test_documented_steps_secure_a_running_release(tmp_path, version):
     script = f"chart={chart}\n{record}\nkubectl\n{steps}"
     output = subprocess.check_output(["bash", "-ec", script], text=True)
     states = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
-    specs = [(state["spec"]["template"]["spec"], binaries) for state in states]
+    maps = get("configmaps")["items"]
+    specs = [(resolve(state["spec"]["template"]["spec"], maps), binaries) for state in states]
     assert len(specs) == 4
     helm("upgrade", "--reuse-values", "--set=settings.auth.protected_mode=true")
     password = (mounted_secrets(pod_spec(), tmp_path)[AUTH] / "password").read_text()

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 import yaml
-from chart import CHART, OPEN, environment
+from chart import BACKUP, CHART, DOMAIN, OPEN, environment, pod_specs, render
 from commands import manual_section, run
 from harness import BIN
 
@@ -144,19 +144,31 @@ def test_chart_knows_every_setting():
     assert known == documented | {"listen.client", "listen.peer", "listen.http", "upgrade.hold"}
 
 
-def test_join_keeps_the_first_pod_of_a_grown_cluster_from_bootstrapping():
-    peers = [f"raftkv-{n}.raftkv-headless.default.svc.cluster.local:7201" for n in range(3)]
+def test_scaling_changes_no_pod_template():
+    def templates(replicas):
+        objects = render(f"{BACKUP},replicas={replicas}")
+        return [objects[kind]["spec"]["template"] for kind in ("StatefulSet", "Deployment")]
 
-    def joined_by(ordinal, *assignments):
-        rendered = Rendered("initialMembers: 1", *assignments, flags=["-n", "default"])
-        variables = environment(rendered.container) | {"RAFTKV_HOSTNAME": f"raftkv-{ordinal}"}
-        shown = run("env", *map("=".join, variables.items()), BIN / "raftkvd", "check")
-        return re.findall(r"^\s*join\W+(.*)", shown, re.MULTILINE)
+    assert templates(1) == templates(3) == templates(5)
 
-    assert joined_by(0) == []
-    assert joined_by(0, f"join: {peers[1:]}") == [", ".join(peers[1:])]
-    # A node refuses a list that has its own address.
-    assert joined_by(1, f"join: {peers[1:]}") == peers[:1]
+
+@pytest.mark.parametrize(
+    "old_values", ["initialMembers=3", f"initialMembers=1,join={{raftkv-1.{DOMAIN}:7201}}"]
+)
+def test_every_pod_lists_all_pods_whatever_the_values_of_070_say(old_values):
+    values = f"{BACKUP},replicas=5,restore.source=/backup"
+    assert render(f"{values},{old_values}") == render(values)
+    node, _, backup = (environment(spec["containers"][0]) for spec in pod_specs(values))
+    job = environment(render(values)["Job"]["spec"]["template"]["spec"]["containers"][0])
+    assert node["RAFTKV_DISCOVERY_SIZE"] == job["RAFTKV_DISCOVERY_SIZE"] == "5"
+    assert backup["RAFTKV_ENDPOINTS"].split(",") == [f"raftkv-{n}.{DOMAIN}:7101" for n in range(5)]
+
+
+def test_pods_can_join_a_node_outside_the_release():
+    values = f"{OPEN},extraEnv[0].name=RAFTKV_JOIN,extraEnv[0].value=outside.example:7201"
+    variables = environment(pod_specs(values)[0]["containers"][0]) | {"RAFTKV_HOSTNAME": "raftkv-0"}
+    shown = run("env", *map("=".join, variables.items()), BIN / "raftkvd", "check")
+    assert re.findall(r"^\s*join\W+(.*)", shown, re.MULTILINE) == ["outside.example:7201"]
 
 
 def test_null_setting_is_unset():
@@ -186,7 +198,7 @@ def test_chart_and_server_read_the_same_drain(drain):
         ("settings.client.drain_ms=35s,dnsCacheSeconds=60", True),
         ("dnsCacheSeconds=60", False),
         ("settings.client.drain_ms=0,dnsCacheSeconds=0", False),
-        ("settings.client.drain_ms=0,replicas=1,initialMembers=1", False),
+        ("settings.client.drain_ms=0,replicas=1", False),
     ],
 )
 def test_short_drain_is_refused(values, is_short):

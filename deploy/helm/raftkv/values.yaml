@@ -10,12 +10,8 @@ fullnameOverride: ""
 # Labels for all objects and pods, but not for the nodes' volume claims.
 commonLabels: {}
 
+# All pods bootstrap a new cluster together. A pod that is added later waits for RAFT ADD.
 replicas: 3
-# The pods that bootstrap the cluster. Further pods wait for RAFT ADD. It cannot be raised later.
-initialMembers: 3
-# Before a cluster with one initial member grows, list the further pods as HOST:7201. The first pod
-# then never bootstraps, so it cannot start a second cluster after losing its volume.
-join: []
 clusterDomain: cluster.local
 # How long the cluster's DNS caches an address. A rollout pauses 5 s longer, or not at all for 0.
 dnsCacheSeconds: 30

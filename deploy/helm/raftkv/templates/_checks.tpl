@@ -44,6 +44,30 @@ the restore is needed. A test compares these lists with the templates.
 {{- end }}
 {{- end }}
 
+{{/*
+Refuses the values that would let fewer than all pods bootstrap; see configmap.yaml.
+
+A release from 0.7.0 still has the values initialMembers and join, also in the output of `helm get values`
+that a restore uses. The discovery now protects all pods of the release, so both are ignored, unless
+join has protected another node.
+*/}}
+{{- define "raftkv.checkDiscovery" -}}
+{{- $domain := include "raftkv.domain" . }}
+{{- if include "raftkv.setting" (list . "discovery" "size") }}
+{{- fail "the discovery size follows replicas, or some pods could bootstrap a second cluster; remove settings.discovery.size, or RAFTKV_DISCOVERY_SIZE in extraEnv" }}
+{{- end }}
+{{- range .Values.extraEnv }}
+{{- if and (eq .name "RAFTKV_JOIN") (contains $domain (toString .value)) }}
+{{- fail "extraEnv lists this release's pods in RAFTKV_JOIN, but a node refuses its own address there; remove it, because the pods know each other" }}
+{{- end }}
+{{- end }}
+{{- range .Values.join }}
+{{- if not (contains $domain .) }}
+{{- fail (printf "the chart no longer uses join, which lists %s; add --set-json 'join=[]', and if that node is not a pod of this release, put it in the variable RAFTKV_JOIN under extraEnv" .) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* The override names one revision, so that `--reuse-values` does not carry it into later upgrades. */}}
 {{- define "raftkv.isForced" -}}
 {{ if eq (int .Values.forceRevision) .Release.Revision }}true{{ end }}
@@ -64,23 +88,13 @@ override covers them all. Takes a list: the root context and the new pod templat
 
 {{- if dig "check" true ($values.quorumGuard | default dict) }}
   {{- $pods := dict }}
-  {{- $isGrown := false }}
   {{- range $ordinal := until (dig "spec" "replicas" 0 $live | max $values.replicas | int) }}
-    {{- $pod := lookup "v1" "Pod" $namespace (print $name "-" $ordinal) }}
-    {{- $_ := set $pods (toString $ordinal) $pod }}
-    {{- $isGrown = or $isGrown (and $ordinal (lt $ordinal (int $values.replicas)) (include "raftkv.isReady" $pod)) }}
+    {{- $_ := lookup "v1" "Pod" $namespace (print $name "-" $ordinal) | set $pods (toString $ordinal) }}
   {{- end }}
   {{- $problems = dict "root" $root "live" $live "pods" $pods "template" (last .) | include "raftkv.quorumProblem" | append $problems }}
-  {{- if and $isGrown (include "raftkv.missingJoin" $root) }}
-    {{- $problems = printf "%s-0 would not start, because initialMembers is 1 and the cluster has other members. Add %s" $name (include "raftkv.missingJoin" $root) | append $problems }}
-  {{- end }}
 {{- end }}
 
 {{- if $live }}
-  {{- $size := include "raftkv.discoverySize" $live.spec.template | int }}
-  {{- if lt $size (include "raftkv.discoverySize" (last .) | int) }}
-    {{- $problems = printf "It would raise initialMembers, which is only for the first start. Keep initialMembers=%d, raise replicas, and add the pods with RAFT ADD." $size | append $problems }}
-  {{- end }}
   {{- if and ($values.networkPolicy).enabled (not $values.networkPolicy.clients) }}
     {{- if not (lookup "networking.k8s.io/v1" "NetworkPolicy" $namespace $name) }}
       {{- $problems = append $problems "The new network policy would cut off every application. List the applications, their proxies and Prometheus in networkPolicy.clients." }}
@@ -98,27 +112,5 @@ override covers them all. Takes a list: the root context and the new pod templat
 {{- with compact $problems }}
 {{- fail (printf "this upgrade is refused, and nothing was changed.\n  - %s\nTo upgrade anyway, add --set forceRevision=%d" (join "\n  - " .) $root.Release.Revision) }}
 {{- end }}
-{{- end }}
-{{- end }}
-
-{{/* The number of initial members in a pod template. */}}
-{{- define "raftkv.discoverySize" -}}
-{{- range (first .spec.containers).env }}
-{{- if eq .name "RAFTKV_DISCOVERY_SIZE" }}{{ .value }}{{ end }}
-{{- end }}
-{{- end }}
-
-{{/* The flag that sets `join`, if the first pod needs it before it can have other members. */}}
-{{- define "raftkv.missingJoin" -}}
-{{- $isSet := .Values.join }}
-{{- range .Values.extraEnv }}
-{{- $isSet = or $isSet (eq .name "RAFTKV_JOIN") }}
-{{- end }}
-{{- if and (eq (int .Values.initialMembers) 1) (gt (int .Values.replicas) 1) (not $isSet) }}
-{{- $peers := list }}
-{{- range untilStep 1 (int .Values.replicas) 1 }}
-{{- $peers = printf "%s-%d.%s:7201" (include "raftkv.name" $) . (include "raftkv.domain" $) | append $peers }}
-{{- end -}}
---set 'join={{ join "," $peers | printf "{%s}" }}'
 {{- end }}
 {{- end }}

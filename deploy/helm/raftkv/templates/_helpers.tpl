@@ -48,10 +48,9 @@ Under `helm template`, which Argo CD uses, every lookup is empty.
 {{ if lookup "v1" "Service" .Release.Namespace "" }}true{{ end }}
 {{- end }}
 
-{{/* A node's configuration, for the server and the restore. */}}
+{{/* A node's configuration, for the server and the restore. Each adds RAFTKV_DISCOVERY_SIZE. */}}
 {{- define "raftkv.nodeEnv" -}}
 - {name: RAFTKV_DISCOVERY_DNS, value: {{ include "raftkv.domain" . }}}
-- {name: RAFTKV_DISCOVERY_SIZE, value: {{ quote .Values.initialMembers }}}
 {{- if include "raftkv.authSecret" . }}
 - {name: RAFTKV_AUTH_PASSWORD_FILE, value: /etc/raftkv/auth/{{ include "raftkv.passwordKey" . }}}
 {{- end }}

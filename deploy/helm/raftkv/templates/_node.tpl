@@ -2,10 +2,8 @@
 {{ include "raftkv.clientEnv" . }}
 - {name: RAFTKV_ENDPOINTS, value: "$(POD_NAME).{{ include "raftkv.domain" . }}"}
 {{ include "raftkv.nodeEnv" . }}
-{{- /* On all pods but the first, discovery replaces this list. */}}
-{{- with .Values.join }}
-- {name: RAFTKV_JOIN, value: {{ join "," . | quote }}}
-{{- end }}
+- name: RAFTKV_DISCOVERY_SIZE
+  valueFrom: {configMapKeyRef: {name: {{ include "raftkv.name" . }}-pods, key: count}}
 - {name: TMPDIR, value: /data}
 {{- end }}
 

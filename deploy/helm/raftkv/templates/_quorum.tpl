@@ -30,11 +30,9 @@ StatefulSet as `live`, the pods by ordinal as `pods`, and the new pod template a
     {{- end }}
   {{- end }}
 {{- end }}
-{{- /* A removed node is unready, so a pod that is ready when it leaves remains a member. */}}
-{{- $voters := add $replicas (len $leaving) }}
-{{- $majority := div $voters 2 | add1 }}
+{{- $majority := div $replicas 2 | add1 }}
 {{- /* Half of the pods can be a quorum, because the last one may not have been added yet. */}}
-{{- $hasQuorum := ge (len $ready | mul 2) (add (min $replicas $installed) (len $leaving)) }}
+{{- $hasQuorum := ge (len $ready | mul 2) (min $replicas $installed) }}
 
 {{- $needed := "" }}
 {{- $unready := list }}
@@ -43,7 +41,7 @@ StatefulSet as `live`, the pods by ordinal as `pods`, and the new pod template a
   {{- $pod := print $name "-" $ordinal }}
   {{- if not (has $ordinal $ready) }}
     {{- $unready = append $unready $pod }}
-  {{- else if and (or $unready $leaving) (eq (sub $replicas (len $unready)) $majority) }}
+  {{- else if and $unready (eq (sub $replicas (len $unready)) $majority) }}
     {{- if include "raftkv.isRestarted" (merge (dict "ordinal" $ordinal) $) }}
       {{- $needed = $pod }}
       {{- $unreadyBelow = $unready }}
@@ -51,10 +49,13 @@ StatefulSet as `live`, the pods by ordinal as `pods`, and the new pod template a
   {{- end }}
 {{- end }}
 
-{{- if not $hasQuorum }}
-{{- else if and $leaving (or $needed (lt (sub (len $ready) (len $leaving)) $majority)) -}}
-It would delete {{ join ", " $leaving }}, which the quorum needs. Remove those nodes with RAFT REMOVE, and repeat the upgrade once their pods are unready.
-{{- else if $needed -}}
+{{- /*
+A removed node is unready, so a pod that is ready when it leaves remains a member. It would count
+against the quorum, unseen by this check and the disruption budget, and may have the only copy of the data.
+*/}}
+{{- if $leaving -}}
+It would delete pods that are still members: {{ join ", " $leaving }}. Remove those nodes with RAFT REMOVE, and repeat the upgrade once their pods are unready.
+{{- else if and $hasQuorum $needed -}}
 It would restart {{ $needed }}, which the quorum needs while these pods are not ready: {{ join ", " $unreadyBelow }}.
 {{- if dig "spec" "template" "spec" "initContainers" nil .live }} First end the maintenance with manualRollout=true, and set that to false once they are ready.
 {{- else }} Repeat it once they are ready. If it repairs them, follow "Repair an unready pod" in docs/KUBERNETES.md.

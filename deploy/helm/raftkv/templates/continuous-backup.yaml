@@ -1,11 +1,8 @@
 {{- define "raftkv.continuousBackupEnv" }}
-{{- /* Unlike the client service, the pods' own names also reach nodes that are not ready. */}}
-{{- $endpoints := list }}
-{{- range until (int .Values.initialMembers) }}
-{{- $endpoints = append $endpoints (printf "%s-%d.%s:7101" (include "raftkv.name" $) . (include "raftkv.domain" $)) }}
-{{- end }}
 {{ include "raftkv.clientEnv" . }}
-- {name: RAFTKV_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
+{{- /* Unlike the client service, the pods' own names also reach nodes that are not ready. */}}
+- name: RAFTKV_ENDPOINTS
+  valueFrom: {configMapKeyRef: {name: {{ include "raftkv.name" . }}-pods, key: endpoints}}
 {{- include "raftkv.bucketEnv" .Values.continuousBackup }}
 - {name: TMPDIR, value: /backup}
 {{- end }}

@@ -1,13 +1,14 @@
 {{- define "raftkv.restoreEnv" }}
 - {name: RAFTKV_HOSTNAME, value: {{ include "raftkv.name" . }}-0}
 {{ include "raftkv.nodeEnv" . }}
+- {name: RAFTKV_DISCOVERY_SIZE, value: {{ quote .Values.replicas }}}
 {{- include "raftkv.bucketEnv" (.Values.continuousBackup | default dict) }}
 - {name: TMPDIR, value: /restore-tmp}
 {{- end }}
 {{- /*
 Restores into the first pod's claim. The other pods start empty and copy the data, so their volumes
 are created where the StatefulSet's anti-affinity puts them. They cannot bootstrap an empty cluster,
-because that needs every initial member.
+because that needs every pod.
 */}}
 {{- $restore := .Values.restore | default dict }}
 {{- if $restore.source }}

@@ -2,12 +2,7 @@
 {{- include "raftkv.checkValues" . }}
 {{- include "raftkv.checkName" . }}
 {{- include "raftkv.checkExtras" . }}
-{{- if lt (int .Values.replicas) (int .Values.initialMembers) }}
-{{- fail "replicas is below initialMembers, so the cluster could not bootstrap; set both" }}
-{{- end }}
-{{- if and .Values.join (gt (int .Values.initialMembers) 1) }}
-{{- fail "join is only for initialMembers=1, because several initial members know each other; remove it" }}
-{{- end }}
+{{- include "raftkv.checkDiscovery" . }}
 {{- if and .Values.tls.requireClientCertificates (not .Values.tls.existingSecret) }}
 {{- fail "tls.requireClientCertificates needs tls.existingSecret" }}
 {{- end }}
