@@ -11,7 +11,7 @@
 
 use smallvec::SmallVec;
 
-use super::admission::{Admission, Condition, Modes, Verdict, Wait};
+use super::admission::{Admission, Condition, Modes, Verdict, Wait, is_watch};
 use super::resolved::{Resolved, resolve};
 use super::transaction::has_write;
 use super::{Frontend, access};
@@ -122,10 +122,9 @@ impl Frontend {
                     }
                     Some(Wait::Barrier(reason)) => {
                         self.waits.barriers.begin(&mut self.data, backend, now, id, Some(reason));
-                        // A command after a long wait must not run on so old a read index.
-                        let later = &resolved[waiting.start - run.start..];
-                        let last = later.iter().position(Resolved::affects_later);
-                        Obstacle::Barrier { commands: last.map_or(later.len(), |last| last + 1) }
+                        Obstacle::Barrier {
+                            commands: covered(&resolved[waiting.start - run.start..]),
+                        }
                     }
                 };
                 backend.clients.park(id, (batch, waiting), obstacle, effects);
@@ -204,7 +203,20 @@ impl Frontend {
 
 #[inline]
 fn share_segment(one: &Resolved<'_>, next: &Resolved<'_>) -> bool {
-    !one.affects_later() && !next.has(Trait::AwaitsEarlier)
+    // Consecutive commands that unsubscribe share one read barrier.
+    !one.affects_later()
+        && (!next.has(Trait::AwaitsEarlier)
+            || [one, next].iter().all(|it| it.has(Trait::Unsubscribes)))
+}
+
+/// How many commands share the read barrier of the first: its segment and, after a `WATCH`, the
+/// following segments that start with one.
+fn covered(commands: &[Resolved<'_>]) -> usize {
+    let watches = |it: &Resolved<'_>| it.command().is_some_and(is_watch);
+    let is_covered = |[one, next]: &&[Resolved<'_>; 2]| {
+        share_segment(one, next) || !one.affects_later() && watches(&commands[0]) && watches(next)
+    };
+    1 + commands.array_windows().take_while(is_covered).count()
 }
 
 /// Whether a run has a few small commands on data, and is not the end of a long pipeline.

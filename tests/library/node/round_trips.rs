@@ -249,11 +249,11 @@ fn watch_adds_no_round_trip_to_a_pipelined_read() {
 }
 
 #[test]
-fn a_barrier_covers_its_pipeline_up_to_a_command_that_may_wait() {
+fn watches_of_a_pipeline_share_a_barrier_up_to_a_command_that_may_wait() {
     let (mut cluster, ids) = distant(3, Cluster::calm());
     let cases: [(&[&str], u32); 4] = [
         (&["WATCH a", "UNWATCH", "WATCH b", "GET b", "UNWATCH", "WATCH c", "UNWATCH"], 1),
-        (&["WATCH a", "UNWATCH", "ACL USERS", "ACL LIST"], 1),
+        (&["WATCH a", "UNWATCH", "ACL USERS"], 2),
         (&["WATCH a", "WAIT 0 0", "UNWATCH"], 1),
         (&["WATCH a", "WAIT 0 0", "WATCH b", "UNWATCH"], 2),
     ];

@@ -229,3 +229,19 @@ fn pipelined_commands_share_one_round_trip() {
     cluster.run_for(Duration::from_millis(20));
     assert_eq!(cluster.replies(subscriber).len(), 1000);
 }
+
+#[test]
+fn subscription_starts_after_the_earlier_writes_of_its_pipeline() {
+    let (mut cluster, nodes) = start(5);
+    let openings: [&[&str]; 3] = [&[], &["WATCH lock"], &["WATCH lock", "GET lock", "WATCH job"]];
+    for (node, opening) in nodes.into_iter().flat_map(|node| openings.map(|it| (node, it))) {
+        for [subscription, publish, _] in KINDS {
+            let client = cluster.connect(node);
+            let message = format!("{publish} orders early");
+            cluster.send(client, &[opening, &[&message, subscription]].concat());
+            cluster.run_for(Duration::from_millis(100));
+            let replies = cluster.replies(client);
+            assert_eq!(replies.len(), opening.len() + 2, "{opening:?} on n{node}: {replies:?}");
+        }
+    }
+}

@@ -97,6 +97,9 @@ impl Admission<'_> {
                 backend.subscriptions.is_subscriber(id) && (!has_passed || client.writing > 0);
             let runs_during_scripts = command.flags.contains(Flags::ALLOW_BUSY);
             waits.then_some(if runs_during_scripts { Reason::Delivery } else { Reason::Freshness })
+        } else if subscribes(command) && client.writing > 0 {
+            // It must not receive the messages of the connection's own earlier writes.
+            Some(Reason::Freshness)
         } else if has_passed {
             // The connection's own earlier writes may free memory.
             (client.writing > 0 && lacks_memory()).then_some(Reason::Refusal)
@@ -104,7 +107,7 @@ impl Admission<'_> {
             Some(Reason::Safety)
         } else if lacks_memory() {
             Some(Reason::Refusal)
-        } else if command.name == "watch" {
+        } else if is_watch(command) {
             // A proxy repeats a watch with the revisions at which it started.
             (client.block.queued().is_none() && client.block.carried.is_none())
                 .then_some(Reason::Watch)
@@ -145,6 +148,10 @@ fn needs_current_state((command, args): CommandArgs<'_>) -> bool {
         || command.is_user_change(args)
         || command.has(Trait::ChangesMembership)
         || command.name == "raft|log"
+}
+
+pub fn is_watch(command: &Spec) -> bool {
+    command.name == "watch"
 }
 
 fn subscribes(command: &Spec) -> bool {

@@ -10,6 +10,7 @@
 mod barriers;
 mod condition;
 
+pub use barriers::is_watch;
 pub use condition::{Condition, Modes};
 
 use super::access;

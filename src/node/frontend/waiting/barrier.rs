@@ -4,8 +4,8 @@
 //! acknowledged. For example, a follower acknowledges `ACL SETUSER alice`, and alice then logs in
 //! on a node that has not applied that entry. A refusal would be wrong. The command is therefore
 //! parked while the node gets a read index (dissertation §6.4) and applies it, and is decided after
-//! that. The barrier covers the commands that were parked with it, because they arrived before it
-//! began. The reads among them need no read index of their own.
+//! that. The barrier also covers some of the commands that were parked with it, because they arrived
+//! before it began. The reads among them need no read index of their own.
 //!
 //! `frontend/admission/barriers.rs` lists the commands that wait. Each costs one round trip to the leader.
 //! Nothing is logged, and no acknowledgement waits for a lagging node.
