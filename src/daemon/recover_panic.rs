@@ -6,10 +6,8 @@
 //! up to date as those of a majority holds every committed entry.
 
 use std::cmp::Reverse;
-use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use raftkv::config::{NodeConfig, Settings};
@@ -24,11 +22,8 @@ use super::dropping::{self, DropArguments, Plan};
 use super::inspect::json::hex;
 use super::replay::{LogSummary, membership, replay_stored};
 use super::snapshot::state;
-use super::takeover::{next_lineage, refuse_beside_majority};
+use super::takeover::{listening, next_lineage, refuse_beside_majority};
 use super::{USAGE, fail, fail_with, storage_options};
-
-/// How long to wait for a connection to a node that should be stopped.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(clap::Args, Debug)]
 pub struct RecoverPanicArguments {
@@ -75,13 +70,10 @@ fn recover(arguments: &RecoverPanicArguments, config: &Settings) -> Result<Strin
     let members = membership(stored.snapshot.as_ref().map(|(_, header)| header), &stored.entries)
         .context("there is no data in this directory: nothing to recover")?;
     let own = LogSummary::of(&options.dir, &stored);
-    for member in members.members() {
-        let is_assumed = member.id == config.id || arguments.without_node.contains(&member.id.0);
+    for Member { id, peer, .. } in listening(config, &members) {
         ensure!(
-            is_assumed || !accepts_connections(&member.peer),
-            "node {} is still running at {}; stop all nodes, and then make the reports",
-            member.id,
-            member.peer
+            arguments.without_node.contains(&id.0),
+            "node {id} is still running at {peer}; stop all nodes, and then make the reports"
         );
     }
     let old = (stored.meta.lineage, &members);
@@ -100,6 +92,9 @@ fn recover(arguments: &RecoverPanicArguments, config: &Settings) -> Result<Strin
     }
     break_tie(&own, first_panic.map_or(own.last_index, |index| index - 1), &others, &members)?;
     plan.look_ahead(&mut machine)?;
+    for Member { id, peer, .. } in listening(config, &members) {
+        eprintln!("CAUTION: node {id} seems to be running at {peer}.");
+    }
     warn_of_doubts(&own, &others, &members, first_panic.is_some());
     eprintln!(
         "WARNING: recover-panic starts a new cluster \"{}\" from the data of node {}.\n\
@@ -150,10 +145,7 @@ fn warn_of_doubts(own: &LogSummary, others: &[LogSummary], members: &Membership,
             "At {time}, the log of node {node} ended with entry {last_index} of term {last_term}."
         );
     }
-    for Member { id, peer, .. } in members.members() {
-        if id.0 != own.node && accepts_connections(peer) {
-            eprintln!("CAUTION: node {id} seems to be running at {peer}.");
-        }
+    for Member { id, .. } in members.members() {
         let has_halted = others.iter().chain([own]).any(|log| log.node == id.0 && log.has_halted);
         if drops && !has_halted {
             eprintln!(
@@ -165,11 +157,6 @@ fn warn_of_doubts(own: &LogSummary, others: &[LogSummary], members: &Membership,
     if !members.is_voter(ServerId(own.node)) {
         eprintln!("CAUTION: this node was not a voter, and becomes one.");
     }
-}
-
-pub(super) fn accepts_connections(address: &str) -> bool {
-    let mut resolved = address.to_socket_addrs().into_iter().flatten();
-    resolved.any(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok())
 }
 
 /// Whether a log is on the data directory with which its node was admitted.

@@ -22,11 +22,10 @@ use raftkv::storage::{Storage, StorageError, quarantine};
 
 use super::arguments::RecoverArguments;
 use super::dropping::is_confirmed;
-use super::recover_panic::accepts_connections;
 use super::replay::{membership, replay};
 use super::snapshot::restore::steps_to_grow;
 use super::snapshot::state;
-use super::takeover::{next_lineage, refuse_beside_majority};
+use super::takeover::{listening, next_lineage, refuse_beside_majority};
 use super::{FAULT, USAGE, fail, fail_with, storage_options};
 
 /// Why recovery failed. The cases have different exit codes.
@@ -119,11 +118,11 @@ fn warning(config: &Settings, recovered: &Recovered, membership: &Membership) ->
     let last = recovered.entries.last().map(|entry| (entry.index, entry.term));
     let last = last.or(snapshot.map(|id| (id.index, id.term))).unwrap_or_default();
     let role = |member: &Member| if member.is_learner() { "learner" } else { "voter" };
-    let mut members = String::new();
+    let (mut members, running) = (String::new(), listening(config, membership));
     for member in membership.members() {
         let remark = match member.id == config.id {
             true => ", this one",
-            false if accepts_connections(&member.peer) => ": CAUTION, it seems to be RUNNING",
+            false if running.contains(&member) => ": CAUTION, it seems to be RUNNING",
             false => "",
         };
         members += &format!("    {} {}, peer {}{remark}\n", role(member), member.id, member.peer);

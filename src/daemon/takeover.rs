@@ -1,6 +1,9 @@
 //! The decision that `recover-quorum` and `recover-panic` share: whether a node may replace its cluster.
 
 use std::io::ErrorKind;
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::thread;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use raftkv::client::{Client, LinkError, Wire};
@@ -12,13 +15,35 @@ use raftkv::types::Lineage;
 use super::health;
 use super::snapshot::restore::random;
 
+/// How long to wait for a connection to a node that should be stopped.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The members that pass a probe. A lost machine takes the probe's whole timeout, so all run at once.
+fn probe_all<'a, T: Sync>(
+    members: impl Iterator<Item = &'a T>,
+    probe: impl Fn(&T) -> bool + Sync,
+) -> Vec<&'a T> {
+    thread::scope(|scope| {
+        let probes: Vec<_> = members.map(|it| scope.spawn(|| probe(it).then_some(&*it))).collect();
+        probes.into_iter().filter_map(|it| it.join().expect("a panic ends the process")).collect()
+    })
+}
+
+/// The other members whose peer address accepts connections.
+pub fn listening<'a>(config: &Settings, members: &'a Membership) -> Vec<&'a Member> {
+    probe_all(members.members().iter().filter(|it| it.id != config.id), |member| {
+        let mut resolved = member.peer.to_socket_addrs().into_iter().flatten();
+        resolved.any(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok())
+    })
+}
+
 /// Fails if a majority of the cluster answers. `counts_itself` means that this node could still vote.
 pub fn refuse_beside_majority(
     config: &Settings,
     (lineage, members): (Lineage, &Membership),
     counts_itself: bool,
 ) -> Result<()> {
-    let answers = |member: &&Member| match health::open(
+    let answers = |member: &Member| match health::open(
         config,
         Client::builder(),
         &member.client,
@@ -32,7 +57,7 @@ pub fn refuse_beside_majority(
         },
     };
     let others = members.members().iter().filter(|it| it.id != config.id && !it.is_learner());
-    let running: Vec<_> = others.filter(answers).collect();
+    let running = probe_all(others, answers);
     let votes = |id| running.iter().any(|it| it.id == id) || counts_itself && id == config.id;
     let names: Vec<_> =
         running.iter().map(|it| format!("node {} at {}", it.id, it.client)).collect();
@@ -52,4 +77,24 @@ pub fn next_lineage(config: &Settings, (old, members): (Lineage, &Membership)) -
         true => old.successor(random()?),
         false => Lineage::copy_of(old.fingerprint(&config.cluster.name), random()?),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Condvar, Mutex};
+
+    use super::*;
+
+    #[test]
+    fn no_probe_waits_for_another() {
+        let (started, changed) = (Mutex::new(0), Condvar::new());
+        let passed = probe_all([1, 2, 3, 4, 5].iter(), |member| {
+            let mut count = started.lock().unwrap();
+            *count += 1;
+            changed.notify_all();
+            let waited = changed.wait_timeout_while(count, Duration::from_secs(10), |it| *it < 5);
+            !waited.unwrap().1.timed_out() && member % 2 == 1
+        });
+        assert_eq!(passed, [&1, &3, &5]);
+    }
 }
