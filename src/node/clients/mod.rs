@@ -711,8 +711,10 @@ impl Clients {
     pub fn push_or_cut(&mut self, id: ClientId, bytes: Bytes, effects: &mut Vec<Effect>) {
         let most = scaled(limits::PUSHED_BYTES);
         let is_tight = self.pushed_bytes >= most / 2;
-        let limit =
-            scaled(if is_tight { limits::PUSH_LIMIT_BYTES } else { limits::PUSH_LIMIT_BYTES_HIGH });
+        let limit = match is_tight {
+            true => scaled(limits::PUSH_LIMIT_BYTES),
+            false => scaled(limits::PUSH_LIMIT_BYTES_HIGH),
+        };
         let Some(client) = self.get(id) else { return };
         let unread = client.outbox.pushed_bytes - client.outbox.large_bytes;
         // A client that keeps up may exceed the node's limit by a little, so that it does not
