@@ -71,6 +71,13 @@ impl<'a> Args<'a> {
         Args { count: self.count - passed, bytes: iter.bytes }
     }
 
+    /// The first argument and the others.
+    #[inline]
+    pub fn split_first(&self) -> Option<(&'a [u8], Args<'a>)> {
+        let mut iter = self.iter();
+        Some((iter.next()?, Args { count: self.count - 1, bytes: iter.bytes }))
+    }
+
     /// The first `count`, or `None` if there are fewer.
     pub fn first(&self, count: usize) -> Option<Args<'a>> {
         let rest = self.skip(count);

@@ -45,6 +45,9 @@ pub fn run(row: &Row) -> Result<usize, StorageError> {
         cluster.connect();
     }
     load.fill(&mut cluster, clients[0])?;
+    if row.has_password {
+        require_password(&mut cluster, &clients)?;
+    }
     let mut sent = vec![Vec::new(); row.clients];
     let mut answers = vec![Vec::new(); row.clients];
     let steps = STEPS_MIN.max(COMMANDS_MIN.div_ceil(row.batch()));
@@ -55,6 +58,16 @@ pub fn run(row: &Row) -> Result<usize, StorageError> {
         answers.iter().for_each(|answer| load.check(answer));
     }
     Ok(steps * row.batch())
+}
+
+fn require_password(cluster: &mut Cluster, clients: &[usize]) -> Result<(), StorageError> {
+    let logins = clients.iter().map(|client| (*client, "AUTH"));
+    for (client, command) in [(clients[0], "CONFIG SET requirepass")].into_iter().chain(logins) {
+        let mut answers = [Vec::new()];
+        cluster.call(&[client], &[format!("{command} secret\r\n").into()], &mut answers)?;
+        assert_eq!(answers[0], b"+OK\r\n", "{command}");
+    }
+    Ok(())
 }
 
 /// The profiler dumps and resets its counts when this function is called.
@@ -147,6 +160,7 @@ mod tests {
                 keys: 250,
                 idle: 2,
                 nodes,
+                has_password: nodes == 3,
             };
             let commands = run(&row).unwrap();
             assert_eq!(commands % (7 * 3), 0);

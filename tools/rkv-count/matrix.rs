@@ -32,6 +32,8 @@ pub struct Row {
     pub idle: usize,
     /// Nodes of the cluster.
     pub nodes: usize,
+    /// Whether the clients log in.
+    pub has_password: bool,
 }
 
 /// The defaults for the parameters that a family does not vary.
@@ -44,6 +46,7 @@ const BASE: Row = Row {
     keys: 1000,
     idle: 0,
     nodes: 3,
+    has_password: false,
 };
 
 impl Row {
@@ -52,7 +55,7 @@ impl Row {
         let Row { family, clients, pipeline, value_bytes, keys, idle, nodes, .. } = self;
         let command = format!("{:?}", self.command).to_lowercase();
         let what = match *family {
-            "batch" => format!("{clients}x{pipeline}"),
+            "batch" | "password" => format!("{clients}x{pipeline}"),
             "value" => format!("{value_bytes}"),
             "keys" => format!("{keys}"),
             "idle" => format!("{idle}"),
@@ -77,6 +80,7 @@ pub fn rows(deep: bool) -> Vec<Row> {
         }
     }
     for command in [Command::Set, Command::Get] {
+        rows.push(Row { family: "password", command, pipeline: 16, has_password: true, ..BASE });
         for value_bytes in [16, 256, 1024, 16_384] {
             rows.push(Row { family: "value", command, value_bytes, ..BASE });
         }

@@ -100,6 +100,7 @@ pub struct Context<'a> {
 
 impl Context<'_> {
     /// Like [`Context::check`], but a deleted or disabled user may do nothing.
+    #[inline]
     pub fn check_enabled(
         self,
         user: Option<&Arc<User>>,
@@ -113,15 +114,17 @@ impl Context<'_> {
     }
 
     /// Checks a command, and every command that it carries, against a user's rules.
+    #[inline]
     pub fn check(self, user: &User, spec: &Spec, args: Args<'_>) -> Result<(), Denial> {
-        if user.has_all_commands
+        let is_unrestricted = user.has_all_commands
             && user.commands.is_empty()
             && user.has_all_keys()
             && user.channels == ["*"]
-            && user.databases.is_none()
-        {
-            return Ok(());
-        }
+            && user.databases.is_none();
+        if is_unrestricted { Ok(()) } else { self.check_restricted(user, spec, args) }
+    }
+
+    fn check_restricted(self, user: &User, spec: &Spec, args: Args<'_>) -> Result<(), Denial> {
         if let Some(owner) = self.session_owner(spec, args) {
             require(owner == user.name.as_bytes(), "session", b"")?;
         }

@@ -58,7 +58,7 @@ pub enum Logged<'a> {
 }
 
 impl<'a> Logged<'a> {
-    #[inline]
+    #[inline(always)]
     pub fn decode(command: BatchCommand<'a>) -> Logged<'a> {
         match is_wrapper(command.code) {
             true => Logged::decode_wrapper(command).unwrap_or(Logged::Plain),
@@ -66,9 +66,11 @@ impl<'a> Logged<'a> {
         }
     }
 
+    // With a password, every write has a wrapper. Most callers use only a part of the result.
+    #[inline(always)]
     fn decode_wrapper(BatchCommand { code, args }: BatchCommand<'a>) -> Option<Logged<'a>> {
-        let header = args.get(0)?;
-        let inner = |code| BatchCommand { code: u16::from_le_bytes(code), args: args.skip(1) };
+        let (header, args) = args.split_first()?;
+        let inner = |code| BatchCommand { code: u16::from_le_bytes(code), args };
         if let IN_SESSION | IN_SESSION_GROWS = code {
             let (&[session, number, awaited], &[low, high]) = header.as_chunks() else {
                 return None;
@@ -78,7 +80,7 @@ impl<'a> Logged<'a> {
                 number: RequestSeq(u64::from_le_bytes(number)),
                 awaited: RequestSeq(u64::from_le_bytes(awaited)),
             };
-            let is_valid = mark.number > RequestSeq::ZERO && args.len() > 1;
+            let is_valid = mark.number > RequestSeq::ZERO && !args.is_empty();
             return is_valid.then(|| Logged::InSession { mark, inner: inner([low, high]) });
         }
         let (inner, rest) = header.split_first_chunk().map(|(code, rest)| (inner(*code), rest))?;
@@ -155,9 +157,11 @@ fn unscoped(mut command: BatchCommand<'_>) -> BatchCommand<'_> {
 /// The command that the client sent, without any wrapper.
 #[inline]
 pub fn sent(command: BatchCommand<'_>) -> BatchCommand<'_> {
-    if !is_wrapper(command.code) {
-        return command;
-    }
+    if is_wrapper(command.code) { unwrapped(command) } else { command }
+}
+
+#[inline(never)]
+fn unwrapped(command: BatchCommand<'_>) -> BatchCommand<'_> {
     let command = unscoped(command);
     if let Logged::InSession { inner, .. } = Logged::decode(command) { inner } else { command }
 }

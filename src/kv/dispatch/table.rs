@@ -360,10 +360,11 @@ impl Table {
         });
     }
 
-    /// A cheap filter for [`Table::visit_sent`]: if this returns `false`, neither the command with
-    /// this code nor any command inside it passes `test`.
-    #[inline]
-    pub fn may_contain(&self, code: u16, test: impl FnOnce(&Spec) -> bool) -> bool {
+    /// A cheap filter for [`Table::visit_sent`]: if this returns `false`, no command that it visits
+    /// passes `test`.
+    #[inline(always)]
+    pub fn may_contain(&self, command: BatchCommand<'_>, test: impl FnOnce(&Spec) -> bool) -> bool {
+        let code = logged::sent(command).code;
         logged::carries_others(code) || self.by_code(code).is_some_and(test)
     }
 

@@ -38,7 +38,7 @@ impl Growth {
         // A change of users must not run in a trial, so its batch counts as small. No other command
         // escapes the check that way, because gateways send such a change in a batch of its own.
         let changes_users = commands_of(payload).any(|command| {
-            if TABLE.may_contain(command.code, |spec| spec.expansion.is_some()) {
+            if TABLE.may_contain(command, |spec| spec.expansion.is_some()) {
                 growth = growth.and(Growth::of(command));
             }
             command.code == ACL_CODE
@@ -59,7 +59,7 @@ impl Growth {
     ) -> bool {
         let moves_keys = |spec: &Spec| spec.has(Trait::MovesKeys) || spec.has(Trait::RunsScript);
         if !store.has_cache()
-            || !TABLE.may_contain(command.code, |spec| spec.expansion.is_some() || moves_keys(spec))
+            || !TABLE.may_contain(command, |spec| spec.expansion.is_some() || moves_keys(spec))
         {
             return false;
         }

@@ -75,7 +75,7 @@ const FULL_DISK_BYTES: usize = limits::LOG_SCARCE_BYTES as usize / 3;
 /// Whether the command runs or loads a script, directly or inside a transaction.
 #[inline]
 pub fn has_script(command: BatchCommand<'_>) -> bool {
-    TABLE.may_contain(command.code, |spec| spec.has(Trait::RunsScript)) && carries_script(command)
+    TABLE.may_contain(command, |spec| spec.has(Trait::RunsScript)) && carries_script(command)
 }
 
 /// Stops at the first script, because a transaction can have a million statements.
