@@ -67,8 +67,8 @@ impl Node {
                 }
             }
             Input::HelloRefused { peer, refused } => {
-                let Backend { members, config, replica, notices, health, .. } = &mut self.backend;
-                members.hello_refused(config, replica, notices, now, peer, &refused);
+                let Backend { members, replica, notices, health, .. } = &mut self.backend;
+                members.hello_refused(replica, notices, now, peer, &refused);
                 health.check_soon();
             }
             Input::HelloUnrecorded { verdict } => self.backend.members.take_back(&verdict),

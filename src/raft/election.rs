@@ -31,7 +31,7 @@ use super::append::Following;
 use super::clock::LastEntry;
 use super::membership::{Member, Membership};
 use super::replication::Leading;
-use super::server::{Raft, Role};
+use super::server::{InitialMember, Raft, Role};
 use crate::limits;
 use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::EntryKind;
@@ -76,18 +76,22 @@ impl Raft {
         is_empty && self.initial_members.iter().any(|member| member.id == self.id)
     }
 
+    fn unlinked_initial_members(&self) -> impl Iterator<Item = &InitialMember> {
+        self.initial_members.iter().filter(|it| it.id != self.id && !self.has_link(it.id))
+    }
+
     /// Why the cluster cannot bootstrap yet, if initial members are not connected.
     pub(crate) fn bootstrap_problem(&self) -> Option<String> {
-        let missing = self.initial_members.iter().filter(|member| {
-            self.is_bootstrapping()
-                && !self.recovering
-                && member.id != self.id
-                && !self.links.contains_key(&member.id)
-        });
-        let missing: Vec<_> =
-            missing.map(|member| format!("node {} at {}", member.id, member.peer)).collect();
+        let is_waiting = self.is_bootstrapping() && !self.recovering;
+        let missing: Vec<_> = (self.unlinked_initial_members().filter(|_| is_waiting))
+            .map(|member| format!("node {} at {}", member.id, member.peer))
+            .collect();
         (!missing.is_empty()).then(|| {
-            format!("the first start needs all members; waiting for {}", missing.join(", "))
+            format!(
+                "the first start needs all members; waiting for {}; if the cluster already exists, \
+                 add this node with RAFT ADD",
+                missing.join(", ")
+            )
         })
     }
 
@@ -482,10 +486,13 @@ impl Raft {
     }
 
     /// Whether the candidate's log is up to date (§3.6.1). A bootstrap request is acceptable only
-    /// to a node that is bootstrapping too. The sender's membership needs no check here: a node
-    /// with a membership only receives messages from the data directories that it lists.
+    /// to a node that is bootstrapping too, and is connected to all of its own initial members: the
+    /// candidate may have an older list that lacks the nodes with data. The sender's membership needs
+    /// no check here: a node with a membership only receives messages from the data directories that
+    /// it lists.
     fn would_follow(&self, request: &RequestVote) -> bool {
-        let bootstrap_allowed = !request.bootstrap || self.is_bootstrapping();
+        let bootstrap_allowed = !request.bootstrap
+            || self.is_bootstrapping() && self.unlinked_initial_members().next().is_none();
         let end = LogEnd { term: request.last_log_term, index: request.last_log_index };
         let would_follow = bootstrap_allowed && self.log.is_up_to_date(end.index, end.term);
         if would_follow && self.repair_target > Some(end) && !is_on(Mutation::RepairVotesFreely) {

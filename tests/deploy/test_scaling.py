@@ -167,7 +167,6 @@ def test_loss_of_the_first_three_of_five_volumes_starts_no_second_cluster(pods):
     pods.check_cluster(0, 1, 2, 3, 4)
 
 
-@pytest.mark.xfail(strict=True, reason="a node votes for a bootstrap that omits nodes on its list")
 def test_pod_that_has_waited_since_before_the_growth_starts_no_second_cluster(pods):
     pods.install(3)
     pods.check_cluster(0, 1, 2)

@@ -513,7 +513,10 @@ impl Members {
         }
         config.would_bootstrap_alone().then(|| {
             let problem = missing_join(config.id, &[peer]);
-            format!("ERR {problem}; then run CONFIG RELOAD on that node, and try again")
+            format!(
+                "ERR {problem}; then run CONFIG RELOAD on that node, and try again. With Helm, \
+                 raise replicas and restart that pod instead"
+            )
         })
     }
 

@@ -329,7 +329,6 @@ impl Members {
     /// Handles a refusal of this node's handshake.
     pub fn hello_refused(
         &mut self,
-        config: &Settings,
         replica: &mut Replica,
         notices: &mut Notices,
         now: Instant,
@@ -356,14 +355,14 @@ impl Members {
             (Refusal::InUse, _) => {
                 let since = *self.admission.in_use_since.get_or_insert(now);
                 if now > since.after(2 * limits::PEER_SILENCE) {
-                    self.log_refusal(config, replica, notices, peer, refused);
+                    self.log_refusal(replica, notices, peer, refused);
                 }
             }
             (Refusal::Lineage, _) => self.note_mismatch(replica, notices, now, peer, &refused.text),
             // A probe for foreign clusters has found none.
             (_, None) if !replica.is_blank() => {}
             (Refusal::LostDisk | Refusal::Sender | Refusal::CommandSet, _) | (_, None) => {
-                self.log_refusal(config, replica, notices, peer, refused)
+                self.log_refusal(replica, notices, peer, refused)
             }
             _ => {}
         }
@@ -372,7 +371,6 @@ impl Members {
     /// Logs, once, that a peer does not accept this node as a member.
     fn log_refusal(
         &mut self,
-        config: &Settings,
         replica: &Replica,
         notices: &mut Notices,
         peer: Option<ServerId>,
@@ -381,10 +379,11 @@ impl Members {
         if std::mem::replace(&mut self.admission.has_logged_refusal, true) {
             return;
         }
-        let is_asking = !self.asks_to_join(config, replica).is_empty();
         let hint = match refused.code {
             Refusal::InUse => "; stop this node, or it will replace the other one when that exits",
-            Refusal::Sender if is_asking => "; waiting to be added: run RAFT ADD on any member",
+            Refusal::Sender if has_no_membership(replica) => {
+                "; waiting to be added: run RAFT ADD on any member"
+            }
             Refusal::Sender if replica.raft().is_leader() => {
                 "; if that server has bootstrapped a separate cluster, stop it, empty its data \
                  directory, and start it with --join"

@@ -81,6 +81,17 @@ fn bootstrap_vote_is_granted_by_another_initial_member() {
 }
 
 #[test]
+fn bootstrap_vote_needs_every_member_on_the_voters_own_list() {
+    // The candidate's list may be shorter, and node 2 may have the data of an existing cluster.
+    let mut server = Start::initial_member(1).start();
+    server.peer_down(2);
+    for pre_vote in [true, false] {
+        let messages = server.answer(3, bootstrap_vote_request(1, pre_vote));
+        assert!(matches!(votes(&messages)[..], [(3, _, false)]), "{messages:?}");
+    }
+}
+
+#[test]
 fn bootstrap_is_never_started_by_an_unlisted_node() {
     let mut server = Start::initial_member(9).start();
     for _ in 0..20 {
