@@ -164,6 +164,24 @@ def test_every_pod_lists_all_pods_whatever_the_values_of_070_say(old_values):
     assert backup["RAFTKV_ENDPOINTS"].split(",") == [f"raftkv-{n}.{DOMAIN}:7101" for n in range(5)]
 
 
+@pytest.mark.parametrize("replicas", ["0", "32", "null"])
+def test_size_with_which_no_node_starts_is_refused(replicas):
+    with pytest.raises(ChildProcessError, match="replicas"):
+        render(f"replicas={replicas}")
+
+
+def test_node_accepts_the_largest_size():
+    variables = environment(pod_specs(f"{OPEN},replicas=31")[0]["containers"][0])
+    variables["RAFTKV_HOSTNAME"] = "raftkv-0"
+    assert "raftkv-30." in run("env", *map("=".join, variables.items()), BIN / "raftkvd", "check")
+
+
+@pytest.mark.parametrize("value", ["", "null"])
+def test_empty_variable_cannot_replace_the_discovery_size(value):
+    with pytest.raises(ChildProcessError, match="follows replicas"):
+        render(f"extraEnv[0].name=RAFTKV_DISCOVERY_SIZE,extraEnv[0].value={value}")
+
+
 def test_pods_can_join_a_node_outside_the_release():
     values = f"{OPEN},extraEnv[0].name=RAFTKV_JOIN,extraEnv[0].value=outside.example:7201"
     variables = environment(pod_specs(values)[0]["containers"][0]) | {"RAFTKV_HOSTNAME": "raftkv-0"}

@@ -53,7 +53,12 @@ join has protected another node.
 */}}
 {{- define "raftkv.checkDiscovery" -}}
 {{- $domain := include "raftkv.domain" . }}
-{{- if include "raftkv.setting" (list . "discovery" "size") }}
+{{- $hasSize := include "raftkv.setting" (list . "discovery" "size") }}
+{{- /* Even an empty variable replaces the chart's, and the node then uses its default size. */}}
+{{- range .Values.extraEnv }}
+{{- $hasSize = or $hasSize (eq .name "RAFTKV_DISCOVERY_SIZE") }}
+{{- end }}
+{{- if $hasSize }}
 {{- fail "the discovery size follows replicas, or some pods could bootstrap a second cluster; remove settings.discovery.size, or RAFTKV_DISCOVERY_SIZE in extraEnv" }}
 {{- end }}
 {{- range .Values.extraEnv }}
