@@ -222,7 +222,8 @@ def test_shrinking_deletes_no_member():
     assert "still members: raftkv-3, raftkv-4." in refusal("--set=replicas=3")
     # After a recovery, one pod has the only copy of the data.
     set_states("---+-")
-    assert "still members: raftkv-3." in refusal("--set=replicas=3")
+    error = refusal("--set=replicas=3")
+    assert "still members: raftkv-3. To keep them, add --set replicas=5." in error
     set_states("+++--")
     wait_for("the status", lambda: get("statefulset/raftkv")["status"].get("readyReplicas") == 3)
     assert "delete pod" not in upgrade("--set=replicas=3")
@@ -252,7 +253,9 @@ def test_notes_restart_a_single_pod_before_it_grows():
 
 def test_notes_restart_the_pods_that_wait_for_deleted_ones():
     install("-----")
-    assert upgrade("--set=replicas=3").endswith("delete pod raftkv-0 raftkv-1 raftkv-2")
+    notes = upgrade("--set=replicas=3")
+    assert "set replicas=5 again" in notes
+    assert notes.endswith("delete pod raftkv-0 raftkv-1 raftkv-2")
 
 
 def test_network_policy_of_a_running_release_needs_clients():

@@ -54,7 +54,7 @@ A removed node is unready, so a pod that is ready when it leaves remains a membe
 against the quorum, unseen by this check and the disruption budget, and may have the only copy of the data.
 */}}
 {{- if $leaving -}}
-It would delete pods that are still members: {{ join ", " $leaving }}. Remove those nodes with RAFT REMOVE, and repeat the upgrade once their pods are unready.
+It would delete pods that are still members: {{ join ", " $leaving }}. To keep them, add --set replicas={{ $installed }}. To shrink, remove those nodes with RAFT REMOVE, and repeat the upgrade once their pods are unready.
 {{- else if and $hasQuorum $needed -}}
 It would restart {{ $needed }}, which the quorum needs while these pods are not ready: {{ join ", " $unreadyBelow }}.
 {{- if dig "spec" "template" "spec" "initContainers" nil .live }} First end the maintenance with manualRollout=true, and set that to false once they are ready.
