@@ -39,7 +39,8 @@ pub fn missing_join(id: crate::types::ServerId, peers: &[&str]) -> String {
     format!(
         "node {id} would start a second cluster if it lost its disk, because its configuration \
          lists no other node; add the line `join = {peers:?}` at the top of its configuration \
-         file, or if it has no file of its own, always start it with RAFTKV_JOIN={}",
+         file, or if it has no file of its own, always start it with RAFTKV_JOIN={} (with Helm, \
+         raise replicas and restart its pod instead)",
         peers.join(",")
     )
 }

@@ -251,11 +251,16 @@ def test_notes_restart_a_single_pod_before_it_grows():
     assert notes.index("delete pod raftkv-0\n") < notes.index("rkv-cli RAFT ADD")
 
 
-def test_notes_restart_the_pods_that_wait_for_deleted_ones():
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_shrinking_needs_a_ready_pod(is_stopped):
+    """The remaining pods may have lost their volumes, and would start an empty cluster."""
     install("-----")
-    notes = upgrade("--set=replicas=3")
-    assert "set replicas=5 again" in notes
-    assert notes.endswith("delete pod raftkv-0 raftkv-1 raftkv-2")
+    if is_stopped:
+        run("kubectl", "delete", "statefulset/raftkv", "--cascade=foreground")
+    with pytest.raises(ChildProcessError, match="empty cluster. To keep .* --set replicas=5"):
+        upgrade("--set=replicas=3")
+    notes = upgrade("--set=replicas=3,forceRevision=2")
+    assert is_stopped or notes.endswith("delete pod raftkv-0 raftkv-1 raftkv-2")
 
 
 def test_network_policy_of_a_running_release_needs_clients():

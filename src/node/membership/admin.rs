@@ -513,10 +513,7 @@ impl Members {
         }
         config.would_bootstrap_alone().then(|| {
             let problem = missing_join(config.id, &[peer]);
-            format!(
-                "ERR {problem}; then run CONFIG RELOAD on that node, and try again. With Helm, \
-                 raise replicas and restart that pod instead"
-            )
+            format!("ERR {problem}; then run CONFIG RELOAD on that node, and try again")
         })
     }
 

@@ -53,8 +53,12 @@ StatefulSet as `live`, the pods by ordinal as `pods`, and the new pod template a
 A removed node is unready, so a pod that is ready when it leaves remains a member. It would count
 against the quorum, unseen by this check and the disruption budget, and may have the only copy of the data.
 */}}
+{{- /* Unlike the StatefulSet, the ConfigMap outlasts a full stop. */}}
+{{- $listed := lookup "v1" "ConfigMap" .root.Release.Namespace (print $name "-pods") | dig "data" "count" $installed | int }}
 {{- if $leaving -}}
 It would delete pods that are still members: {{ join ", " $leaving }}. To keep them, add --set replicas={{ $installed }}. To shrink, remove those nodes with RAFT REMOVE, and repeat the upgrade once their pods are unready.
+{{- else if and (lt $replicas $listed) (not $ready) -}}
+It would lower replicas while no pod is ready. The deleted pods may have the only copy of the data, and the others could start an empty cluster. To keep them, add --set replicas={{ $listed }}, and follow docs/RECOVERY.md.
 {{- else if and $hasQuorum $needed -}}
 It would restart {{ $needed }}, which the quorum needs while these pods are not ready: {{ join ", " $unreadyBelow }}.
 {{- if dig "spec" "template" "spec" "initContainers" nil .live }} First end the maintenance with manualRollout=true, and set that to false once they are ready.
