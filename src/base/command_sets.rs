@@ -196,4 +196,8 @@ since! {
     records_backup_lag,
     /// Every node says when it can serve as a new voter, so the leader waits for that.
     confirms_promotions,
+    /// The log and snapshots record a cluster's ancestry, and handshakes with another cluster have it.
+    records_ancestry,
+    /// A new cluster's revisions start at a number that follows the clock.
+    starts_revisions_by_clock,
 }

@@ -14,6 +14,7 @@
 //! - [`limits`] has the shared bounds, each with what happens when it is reached.
 //! - [`command_sets`] names each change to what a logged command does. All nodes must apply an
 //!   entry alike, whatever their release, so a change takes effect only with a new command set.
+//! - [`meeting`] decides what a node, a proxy or a client does when it meets another cluster.
 //! - [`testing`] has deliberate bugs (*mutations*), coverage marks and recounts.
 //! - [`cpu`] has the prefetch instruction.
 //!
@@ -33,5 +34,6 @@
 pub mod command_sets;
 pub mod cpu;
 pub mod limits;
+pub mod meeting;
 pub mod testing;
 pub mod types;

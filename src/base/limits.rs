@@ -683,7 +683,18 @@ pub const EXPORT_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// See [`EXPORT_IDLE_TIMEOUT`].
 pub const EXPORT_DEFERS: u64 = 4;
 
-/// After a restore or quorum recovery, revisions continue at the Unix time in milliseconds times
+/// The lineages that a cluster's ancestry has at most. The oldest are forgotten.
+pub const ANCESTRY: usize = 60;
+
+/// A new cluster's revisions start at the milliseconds since the start of 2027 times this. They are
+/// then above those of an earlier cluster, unless that has averaged more changes per millisecond.
+pub const FIRST_REVISIONS_A_MS: u64 = 200;
+/// See [`FIRST_REVISIONS_A_MS`].
+pub const FIRST_REVISION_EPOCH_MS: u64 = 1_798_761_600_000;
+/// They start here at most, which the clock reaches in 2041. Lua prints a number exactly below 10^14.
+pub const FIRST_REVISION: u64 = 90_000_000_000_000;
+
+/// After a restore, quorum recovery or clone, revisions continue at the Unix time in milliseconds times
 /// this. No cluster writes that fast, so a fencing token is never reused, however often a backup is
 /// restored. Revisions stay below 2^53, JavaScript's integer limit, until the year 2109.
 pub const RESTORE_REVISIONS_A_MS: u64 = 1 << 11;

@@ -4,10 +4,13 @@
 //! Practice", 2014). Nothing here reads a clock: an [`Instant`] is a number that a driver passes
 //! in.
 
+mod ancestry;
 mod lineage;
 
 use std::fmt;
 use std::time::Duration;
+
+pub use ancestry::{Ancestry, Kinship};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {
@@ -153,7 +156,7 @@ impl ClusterId {
 }
 
 /// Continues the 64-bit FNV-1a `digest` over `bytes`.
-const fn fnv(mut digest: u64, bytes: &[u8]) -> u64 {
+pub(crate) const fn fnv(mut digest: u64, bytes: &[u8]) -> u64 {
     let mut at = 0;
     while at < bytes.len() {
         digest = (digest ^ bytes[at] as u64).wrapping_mul(0x0000_0100_0000_01b3);

@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use raftkv_base::types;
-use raftkv_base::types::Lineage;
+use raftkv_base::types::{Ancestry, Lineage};
 use raftkv_proto::frame::SessionMark;
 use raftkv_proto::hello::{HelloRefused, Refusal};
-use raftkv_proto::proxy::UNFENCED_FROM;
+use raftkv_proto::introduction::Introduction;
+use raftkv_proto::proxy::{INTRODUCTION, UNFENCED_FROM};
 use raftkv_proto::reply_decoder::Value;
 use ring::rand::{SystemRandom, generate};
 
@@ -15,6 +16,7 @@ use super::deadline::Deadline;
 use super::options::Options;
 use super::request::Request;
 use super::setup::Setup;
+use crate::failover::following::Following;
 use crate::failover::{
     Action, Backoff, ClientError, Command, Endpoints, Failover, LinkError, Outcome, Policy,
 };
@@ -33,6 +35,7 @@ pub struct Client {
     pub(super) options: Options,
     pub(super) setup: Setup,
     pub(super) failover: Failover,
+    following: Following,
     connection: Option<Connection>,
     /// The size of the commands that the node has queued for EXEC.
     transaction_bytes: usize,
@@ -52,6 +55,7 @@ impl Client {
             options,
             setup: Setup::default(),
             failover: Failover::new(endpoints, policy),
+            following: Following::default(),
             connection: None,
             transaction_bytes: 0,
             token: String::new(),
@@ -280,9 +284,16 @@ impl Client {
         let Options { wire, connect_timeout, .. } = self.options;
         let mut connection = self.setup.connector.open(endpoint, wire, connect_timeout)?;
         let previous = self.failover.lineage();
-        if previous.succeeds(connection.lineage) {
-            check_unfenced(&mut connection, previous, connect_timeout)?;
-        }
+        let (ancestry, unfenced_from) = match self.following.needs_status(connection.lineage) {
+            true => ask_ancestry(&mut connection, connect_timeout)?,
+            false => (Ancestry::new([connection.lineage]), Lineage::ZERO),
+        };
+        (self.following.admit(
+            (endpoint, self.failover.endpoints().all()),
+            ancestry,
+            unfenced_from,
+        ))
+        .map_err(|text| LinkError::Refused(HelloRefused { code: Refusal::Cluster, text }))?;
         self.failover.check_lineage(connection.lineage)?;
         if ![Lineage::ZERO, self.failover.lineage()].contains(&previous) {
             log::warn!(
@@ -407,17 +418,19 @@ pub(super) fn unique_number() -> u64 {
         .map_or_else(|_| time(), |bytes| u64::from_le_bytes(bytes.expose()))
 }
 
-/// Fails unless the operator has lifted the fence that `successor` has caused in this node's cluster.
-fn check_unfenced(
+/// The ancestry of a node's cluster, and the cluster to which the operator has told it not to yield.
+fn ask_ancestry(
     node: &mut Connection,
-    successor: Lineage,
     timeout: Duration,
-) -> Result<(), LinkError> {
-    if let Value::Array(status) = node.call(&["PROXY", "STATUS", "0"], timeout)?
-        && status.get(UNFENCED_FROM) == Some(&Value::Integer(successor.0.cast_signed()))
+) -> Result<(Ancestry, Lineage), LinkError> {
+    let reply = node.call(&["PROXY", "STATUS", "0"], timeout)?;
+    let status = if let Value::Array(fields) = reply { fields } else { Vec::new() };
+    let (unfenced_from, introduction) = match (status.get(UNFENCED_FROM), status.get(INTRODUCTION))
     {
-        return Ok(());
-    }
-    let text = format!("lineage {} has taken over from this server's cluster", successor.hex());
-    Err(LinkError::Refused(HelloRefused { code: Refusal::Cluster, text }))
+        (Some(Value::Integer(other)), Some(Value::Bulk(bytes))) => (*other, Some(&bytes[..])),
+        (Some(Value::Integer(other)), _) => (*other, None),
+        _ => (0, None),
+    };
+    let ancestry = Introduction::of_status(node.lineage, introduction).ancestry;
+    Ok((ancestry, Lineage(unfenced_from.cast_unsigned())))
 }

@@ -91,7 +91,7 @@ fn recover(arguments: &RecoverArguments, config: &Settings) -> Result<String, Re
     let lineage = next_lineage(config, old)?;
     let (revision, quarantine_dir) =
         state::replace(storage, (config, &[], lineage), &header, &mut machine)?;
-    let origin = match lineage.succeeds(recovered.lineage) {
+    let origin = match lineage.is_successor() {
         true => "it replaces lineage {}, whose nodes stop serving when they find this one",
         false => "it is only a copy of lineage {}, because that lists this node at another address",
     };

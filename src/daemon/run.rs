@@ -111,10 +111,15 @@ fn serve(
 
     let seed = SysRng.try_next_u64().context("system randomness is unavailable")?;
     wait_for_own_names(config);
-    let arguments = arguments.clone();
+    let (file, arguments) = (arguments.config.as_deref(), arguments.clone());
     let loader = Box::new(move || arguments.load().map_err(|error| with_causes(&error)));
-    let server =
-        Server::open(config, &storage_options(config), seed, loader, log_queue::dropped_lines);
+    let server = Server::open(
+        (config, file),
+        &storage_options(config),
+        seed,
+        loader,
+        log_queue::dropped_lines,
+    );
     if server.is_ok() {
         let _usually_missing = std::fs::remove_file(config.data_dir.join(super::readdress::ORIGIN));
     }

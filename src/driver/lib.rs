@@ -36,7 +36,7 @@ pub mod turn;
 
 use raftkv_base::types::Instant;
 use raftkv_node::{Effect, Input, Node, Verdict};
-use raftkv_proto::hello::{HelloRefused, Refusal};
+use raftkv_proto::hello::{PeerRefusal, Refusal};
 use raftkv_storage::{ChunkRead, SnapshotEvent, Storage, StorageError};
 
 /// Executes a storage effect other than a log write. The result arrives as a storage event.
@@ -71,7 +71,7 @@ pub fn persist_handshake(
     node: &mut Node,
     storage: &mut Storage,
     now: Instant,
-) -> Result<Option<HelloRefused>, StorageError> {
+) -> Result<Option<PeerRefusal>, StorageError> {
     if let Some(lineage) = verdict.adopt {
         storage.adopt_lineage(lineage)?;
     }
@@ -80,7 +80,7 @@ pub fn persist_handshake(
     }
     node.handle(now, Input::HelloUnrecorded { verdict: Box::new(*verdict) }, &mut Vec::new());
     let text = "the disk is full: cannot record a peer's restart".to_owned();
-    Ok(Some(HelloRefused { code: Refusal::DiskFull, text }))
+    Ok(Some(PeerRefusal::new(Refusal::DiskFull, text)))
 }
 
 /// Converts a snapshot event from storage to the node's input.

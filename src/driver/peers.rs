@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raftkv_base::limits;
 use raftkv_base::types::{Instant, ServerId};
 use raftkv_proto::frame::{FrameDecoder, FrameError, FrameKind};
-use raftkv_proto::hello::{Hello, HelloError, HelloRefused};
+use raftkv_proto::hello::{Hello, HelloError, PeerRefusal};
 use raftkv_proto::message::Packet;
 use raftkv_proto::peer_message;
 use raftkv_proto::peer_message::PeerError;
@@ -21,7 +21,7 @@ pub enum PeerEvent {
     /// The peer's handshake.
     Hello(Hello),
     /// The peer refused our handshake.
-    Refused(HelloRefused),
+    Refused(PeerRefusal),
     /// A message.
     Packet(Packet),
     /// Part of a message that is still incomplete.
@@ -89,7 +89,7 @@ impl PeerDecoder {
                 }
                 (FrameKind::HelloRefused, _) => {
                     let refused =
-                        HelloRefused::decode(frame.payload).map_err(PeerProtocolError::Hello)?;
+                        PeerRefusal::decode(frame.payload).map_err(PeerProtocolError::Hello)?;
                     events.push(PeerEvent::Refused(refused));
                 }
                 (FrameKind::Peer, true) => {

@@ -7,13 +7,14 @@ use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::types::{
-    ClusterId, ClusterTime, CommandSet, Lineage, LogIndex, Revision, SnapshotId, Term,
+    Ancestry, ClusterId, ClusterTime, CommandSet, Lineage, LogIndex, Revision, SnapshotId, Term,
+    WallClock,
 };
 use raftkv_commands::error::OUT_OF_MEMORY;
 use raftkv_commands::logged::Logged;
 use raftkv_commands::{TABLE, logged};
 use raftkv_proto::batch::BatchCommand;
-use raftkv_proto::empty_payload::Part;
+use raftkv_proto::empty_payload::{EmptyPayload, Part};
 use raftkv_proto::entry::{Entry, EntryKind};
 use raftkv_proto::kept_reply::stable_size;
 use raftkv_proto::message::{BatchId, GatewayId};
@@ -52,6 +53,8 @@ pub struct StateMachine {
     digest: Digest,
     /// Derived when command set 2 comes into force.
     identity: Lineage,
+    /// Starts with the identity, and grows by each lineage that the log or a snapshot records.
+    ancestry: Ancestry,
     /// The command that an earlier call to `execute_slice` left unfinished.
     pub(super) unfinished: Resume,
     staged: Option<Staged>,
@@ -113,9 +116,14 @@ impl StateMachine {
         self.identity
     }
 
-    /// Whether the cluster has ever taken a write.
+    /// The lineages that this history has had. A restore or a clone may be ahead of it.
+    pub fn ancestry(&self) -> &Ancestry {
+        &self.ancestry
+    }
+
+    /// Whether a bootstrapped cluster has ever taken a write. After a snapshot is loaded, it may have.
     pub fn is_used(&self) -> bool {
-        ![Revision::ZERO, self.identity.first_revision()].contains(&self.store.committed_revision())
+        self.store.committed_revision() != self.store.first_revision()
     }
 
     /// Activates a command set, as a log entry directs. The version never decreases.
@@ -123,11 +131,29 @@ impl StateMachine {
         if !self.command_set().has_cluster_identity() && set.has_cluster_identity() {
             // The digest covers the random incarnations of the first membership.
             self.identity = Lineage::bootstrapped(self.digest());
+            self.ancestry = Ancestry::new([self.identity]);
             if set.starts_at_random_revision() && self.store.revision() == Revision::ZERO {
-                self.store.start_after(self.identity.first_revision());
+                self.store.start_after(match set.starts_revisions_by_clock() {
+                    true => self.identity.first_revision(self.wall_clock()),
+                    false => self.identity.random_revision(),
+                });
             }
         }
         self.store.raise(set.max(self.command_set()));
+    }
+
+    fn wall_clock(&self) -> WallClock {
+        WallClock(self.unix_ms(self.store.clock()))
+    }
+
+    /// Records a lineage. A restore has recorded its own already, so a new copy of a known cluster is a
+    /// clone. Its origin may have continued, so the clone skips the revisions that it has used.
+    fn continue_as(&mut self, lineage: Lineage) {
+        if lineage.is_copy() && ![Lineage::ZERO, lineage].contains(&self.ancestry.own()) {
+            let skipped = self.store.revision().after_copy(self.wall_clock());
+            skipped.into_iter().for_each(|revision| self.store.start_after(revision));
+        }
+        self.ancestry = self.ancestry.of_descendant(lineage);
     }
 
     /// Starts applying an entry: advances the clock and removes some expired keys.
@@ -142,6 +168,9 @@ impl StateMachine {
             }
             None => {
                 self.store.begin_entry(entry, entry.term > self.last.term);
+                if let Some(EmptyPayload::Lineage(lineage)) = EmptyPayload::of(entry) {
+                    self.continue_as(lineage);
+                }
                 let staged = staged.filter(|_| entry.kind == EntryKind::Batch);
                 let (base, outcomes) =
                     staged.and_then(Staged::finish).unwrap_or((before, Bytes::new()));
@@ -380,6 +409,10 @@ impl StateMachine {
             used_bytes: self.store.used_bytes() as u64,
             command_set: self.command_set(),
             gateways: record.row().into_iter().chain(gateways).collect(),
+            ancestry: match self.ancestry.own().is_restored() {
+                true => self.ancestry.clone(),
+                false => Ancestry::default(),
+            },
         };
         during(Task::Maintain(Maintenance::Snapshot), || self.store.begin_capture(&header, out));
         id
@@ -474,6 +507,7 @@ impl StateMachine {
             gateways: Gateways::of_rows(header.member_gateways()),
             last: header.id,
             identity: header.cluster_record().identity,
+            ancestry: header.known_ancestry(),
             unfinished: None,
             staged: None,
             digest: match is_on(Mutation::SnapshotWithoutDigest) {

@@ -29,6 +29,7 @@ mod handshakes;
 mod lease_file;
 mod listener;
 mod lost_files;
+mod member_note;
 mod names;
 mod otlp;
 mod panic_file;
@@ -191,6 +192,7 @@ pub struct Server {
     exporter: Option<otlp::Exporter>,
     certificates_stamp: security::Stamp,
     bootstrap_problem: Option<String>,
+    member_note: member_note::MemberNote,
     panic_file: Option<PanicFile>,
     copy_file: Option<CopyFile>,
 }
@@ -222,7 +224,7 @@ impl Server {
     /// Recovers the data directory and prepares the loop. Only the end of the log stays in memory.
     /// `dropped_log_lines` is the source of `log_lines_dropped` in INFO.
     pub fn open(
-        config: &Settings,
+        (config, config_file): (&Settings, Option<&std::path::Path>),
         options: &storage::Options,
         seed: u64,
         loader: reload::Loader,
@@ -239,8 +241,10 @@ impl Server {
         let panic_file = PanicFile::new(&options.dir, recovered.identity.incarnation);
         let newest = recovered.snapshot.as_ref().map(|(header, _)| header.id.index);
         let (copy_file, copied_at) = CopyFile::open(&options.dir, newest.unwrap_or_default());
+        let member_note = member_note::MemberNote::new(config, config_file);
         let environment = Environment {
             seed,
+            former_members: member_note.load(),
             prefix: Some(storage.take_prefix()),
             panics: panic_file.load(),
             copied_at,
@@ -316,6 +320,7 @@ impl Server {
             traces: None,
             is_asked_to_stop: false,
             bootstrap_problem: None,
+            member_note,
             panic_file: Some(panic_file),
             copy_file: Some(copy_file),
             certificates_stamp: Default::default(),
@@ -430,7 +435,7 @@ impl Server {
     }
 
     fn log_bootstrap(&mut self) {
-        let problem = self.node.raft().bootstrap_problem();
+        let problem = self.node.bootstrap_problem();
         if problem != self.bootstrap_problem
             && let Some(problem) = &problem
         {

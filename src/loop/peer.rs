@@ -13,7 +13,7 @@ use raftkv_base::types::{Instant, ServerId};
 use raftkv_driver::output::{Flushed, Output, Spares};
 use raftkv_driver::peers::{PeerDecoder, PeerEvent, PeerProtocolError};
 use raftkv_proto::frame::{FrameKind, PREFACE, encode_frame};
-use raftkv_proto::hello::{Hello, HelloRefused};
+use raftkv_proto::hello::{Hello, PeerRefusal};
 use raftkv_proto::message::Packet;
 use raftkv_proto::peer_message;
 
@@ -196,7 +196,7 @@ impl PeerConnection {
     }
 
     /// Queues a refusal of the peer's handshake. The caller flushes and then closes.
-    pub(super) fn send_refusal(&mut self, refused: &HelloRefused, spares: &mut Spares) {
+    pub(super) fn send_refusal(&mut self, refused: &PeerRefusal, spares: &mut Spares) {
         let out = self.output.buffer(spares);
         if !self.dialled {
             out.extend_from_slice(&PREFACE);

@@ -24,7 +24,7 @@ use raftkv_driver::peers as rules;
 use raftkv_driver::peers::PeerEvent;
 use raftkv_node::{Peer, PeerTraffic};
 use raftkv_proto::address::is_local;
-use raftkv_proto::hello::{Hello, HelloRefused};
+use raftkv_proto::hello::{Hello, PeerRefusal};
 use raftkv_proto::message::Packet;
 use raftkv_proto::unready::OPT_OUT;
 use raftkv_sys::sockets;
@@ -393,6 +393,10 @@ impl Peers {
         self.slots.get(slot)?.peer
     }
 
+    pub(super) fn is_dialled(&self, slot: usize) -> bool {
+        self.slots.get(slot).is_some_and(|connection| connection.dialled)
+    }
+
     /// Whether this node dialled the connection in `slot` or knows its peer.
     pub(super) fn is_dialled_or_known(&self, slot: usize) -> bool {
         let connection = self.slots.get(slot);
@@ -471,7 +475,7 @@ impl Peers {
     pub(super) fn refuse(
         &mut self,
         slot: usize,
-        refused: &HelloRefused,
+        refused: &PeerRefusal,
         registry: &Registry,
         now: Instant,
     ) {

@@ -39,6 +39,7 @@ fn hello(sender: ServerId, receiver: ServerId) -> Hello {
         lineage: raftkv_base::types::Lineage::ZERO,
         is_blank: false,
         command_set: raftkv_base::types::CommandSet::PREVIOUS,
+        introduction: None,
     }
 }
 
@@ -226,7 +227,7 @@ fn refused_handshake_delivers_its_reason() {
     let (there, _) = large.next_event();
 
     let text = "another disk".to_owned();
-    let refused = HelloRefused { code: Refusal::LostDisk, text };
+    let refused = PeerRefusal::new(Refusal::LostDisk, text);
     large.peers.refuse(there, &refused, large.poll.registry(), large.now);
     let (here, PeerEvent::Refused(refusal)) = small.next_event() else {
         panic!("expected a refusal")

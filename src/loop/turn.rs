@@ -29,7 +29,7 @@ use raftkv_driver::peers::PeerEvent;
 use raftkv_driver::turn;
 use raftkv_driver::turn::Steps;
 use raftkv_node::{Effect, Facts, HostMetrics, Input, Pause};
-use raftkv_proto::hello::{Hello, HelloRefused, Refusal};
+use raftkv_proto::hello::{Hello, PeerRefusal, Refusal};
 use raftkv_storage::{SnapshotEvent, Storage};
 use raftkv_sys::{allocator, pages, process};
 use signal_hook::consts::{SIGHUP, SIGUSR1};
@@ -312,12 +312,15 @@ impl Server {
         }
         if !self.peers.is_expected_sender(slot, hello.sender) {
             let text = format!("this connection was not made to server {}", hello.sender);
-            self.refuse_peer(slot, &HelloRefused { code: Refusal::Sender, text });
+            self.refuse_peer(slot, &PeerRefusal::new(Refusal::Sender, text));
             return Ok(());
         }
         if let Err(error) = self.check_peer_certificate(slot, hello.sender) {
             self.close_peer(slot, Fault::Io(error));
             return Ok(());
+        }
+        if self.peers.is_dialled(slot) {
+            self.node.note_answer(self.now, hello);
         }
         let verdict = match self.node.judge_hello(self.now, hello) {
             Ok(verdict) => verdict,
@@ -348,7 +351,7 @@ impl Server {
         Ok(())
     }
 
-    fn refuse_peer(&mut self, slot: usize, refused: &HelloRefused) {
+    fn refuse_peer(&mut self, slot: usize, refused: &PeerRefusal) {
         log::debug!("refused a peer handshake: {}", refused.text);
         self.peers.refuse(slot, refused, self.poll.registry(), self.now);
     }
@@ -435,6 +438,9 @@ impl Server {
         }
         if self.lost_files.is_some() {
             return;
+        }
+        if let Some(members) = self.node.unlisted_members() {
+            self.member_note.save(members);
         }
         self.peers.update(&self.node.peers(), self.now);
         self.peers.set_join_targets(&self.node.addresses_to_probe());

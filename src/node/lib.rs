@@ -66,6 +66,7 @@ pub use assembly::input::Input;
 pub use clients::Traffic;
 pub use effect::Effect;
 pub use facts::{ClientInfo, Facts};
+pub use membership::former::FormerMembers;
 pub use membership::{Verdict, placement};
 pub use requests::{HttpContext, Request, Requests};
 pub use status::{Peer, PeersStamp, Role, Status};

@@ -21,6 +21,7 @@ const CACHE_KEYS: u8 = 7;
 const EVICTION: u8 = 8;
 const PASSWORD_REQUIRED: u8 = 9;
 const FENCE: u8 = 10;
+const LINEAGE: u8 = 11;
 
 #[derive(Debug)]
 pub enum EmptyPayload<'a> {
@@ -51,6 +52,8 @@ pub enum EmptyPayload<'a> {
     /// Fences the cluster in favour of this one, unless the operator has lifted that fence before.
     /// From set 9.
     Fence(Lineage),
+    /// The later entries are from this lineage, which is not a bootstrapped one. From set 10.
+    Lineage(Lineage),
 }
 
 /// A part of script outcomes that are too large for their batch's entry, and are logged before it.
@@ -84,6 +87,7 @@ impl EmptyPayload<'_> {
             Self::Comparison { is_requested } => &[&[COMPARISON, u8::from(*is_requested)]],
             Self::PasswordRequired => &[&[PASSWORD_REQUIRED]],
             Self::Fence(other) => &[&[FENCE], &other.0.to_le_bytes()],
+            Self::Lineage(own) => &[&[LINEAGE], &own.0.to_le_bytes()],
             Self::CacheKeys(keys) => &[&[CACHE_KEYS], &keys.encode()],
             Self::Eviction { chosen_at, keys } => {
                 &[&[EVICTION], &chosen_at.0.to_le_bytes(), &encode_args(*keys)]
@@ -107,6 +111,7 @@ impl EmptyPayload<'_> {
             COMPARISON => EmptyPayload::Comparison { is_requested: fields.try_get_u8().ok()? != 0 },
             PASSWORD_REQUIRED => EmptyPayload::PasswordRequired,
             FENCE => EmptyPayload::Fence(Lineage(number()?)),
+            LINEAGE => EmptyPayload::Lineage(Lineage(number()?)),
             CACHE_KEYS => return CacheKeys::decode(fields).map(EmptyPayload::CacheKeys),
             EVICTION => {
                 let chosen_at = Revision(number()?);

@@ -2,9 +2,14 @@
 //!
 //! A hello is the payload of the first frame in each direction. This module only encodes and
 //! decodes it; the caller decides whether to accept it.
+//!
+//! A hello or a refusal can end with an [`Introduction`]. Only a node that has shown that it knows
+//! command set 10 is sent one, because earlier releases refuse trailing bytes.
 
 use raftkv_base::limits;
 use raftkv_base::types::{Boot, CommandSet, Incarnation, Lineage, LogIndex, Nonce, ServerId};
+
+use crate::introduction::Introduction;
 
 /// The version of the protocol that follows the handshake.
 pub const PROTOCOL_VERSION: u16 = 1;
@@ -58,6 +63,8 @@ pub struct Hello {
     pub is_blank: bool,
     /// The newest command set version that the sender supports. A node ignores that of a client.
     pub command_set: CommandSet,
+    /// Present if another cluster has just introduced itself from the receiver's address.
+    pub introduction: Option<Introduction>,
 }
 
 /// Why a hello is invalid. This is always the sender's fault.
@@ -102,6 +109,7 @@ impl Hello {
             lineage: Lineage::ZERO,
             is_blank: false,
             command_set: CommandSet::FIRST,
+            introduction: None,
         }
     }
 
@@ -129,6 +137,7 @@ impl Hello {
         out.push(u8::from(self.is_blank));
         out.extend_from_slice(&self.command_set.0.to_le_bytes());
         push_text(&self.cluster, out);
+        self.introduction.iter().for_each(|it| it.encode(out));
     }
 
     /// Decodes a payload. The version is checked first, so another version's hello is reported as
@@ -169,6 +178,7 @@ impl Hello {
             lineage,
             is_blank,
             command_set,
+            introduction: take_introduction(input)?,
         })
     }
 }
@@ -258,11 +268,38 @@ impl HelloRefused {
     }
 
     /// Reads a payload.
-    pub fn decode(mut payload: &[u8]) -> Result<HelloRefused, HelloError> {
+    pub fn decode(payload: &[u8]) -> Result<HelloRefused, HelloError> {
+        PeerRefusal::decode(payload)
+            .map(|PeerRefusal { code, text, .. }| HelloRefused { code, text })
+    }
+}
+
+/// A [`HelloRefused`] between nodes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PeerRefusal {
+    pub code: Refusal,
+    pub text: String,
+    /// That of the refusing node's cluster.
+    pub introduction: Option<Introduction>,
+}
+
+impl PeerRefusal {
+    /// A refusal without an introduction.
+    pub fn new(code: Refusal, text: String) -> PeerRefusal {
+        PeerRefusal { code, text, introduction: None }
+    }
+
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        HelloRefused { code: self.code, text: self.text.clone() }.encode(out);
+        self.introduction.iter().for_each(|it| it.encode(out));
+    }
+
+    pub fn decode(mut payload: &[u8]) -> Result<PeerRefusal, HelloError> {
         let input = &mut payload;
         let [code] = take(input)?;
         let text = take_text(input, limits::REFUSAL_BYTES)?;
-        Ok(HelloRefused { code: Refusal::from_code(code), text })
+        let introduction = take_introduction(input)?;
+        Ok(PeerRefusal { code: Refusal::from_code(code), text, introduction })
     }
 }
 
@@ -282,19 +319,20 @@ fn take_u64(input: &mut &[u8]) -> Result<u64, HelloError> {
     take(input).map(u64::from_le_bytes)
 }
 
-/// Reads the payload's last field: a length of at most `bound`, then exactly that much UTF-8.
+/// Reads the rest of the payload.
+fn take_introduction(input: &[u8]) -> Result<Option<Introduction>, HelloError> {
+    let decode = || Introduction::decode(input).ok_or(HelloError::TrailingBytes);
+    (!input.is_empty()).then(decode).transpose()
+}
+
+/// Reads a length of at most `bound`, and then that much UTF-8.
 fn take_text(input: &mut &[u8], bound: usize) -> Result<String, HelloError> {
     let length = usize::from(u16::from_le_bytes(take(input)?));
     if length > bound {
         return Err(HelloError::TextTooLong);
     }
-    if input.len() < length {
-        return Err(HelloError::Truncated);
-    }
-    if input.len() > length {
-        return Err(HelloError::TrailingBytes);
-    }
-    let text = std::str::from_utf8(input).map_err(|_| HelloError::TextNotUtf8)?;
+    let bytes = input.split_off(..length).ok_or(HelloError::Truncated)?;
+    let text = std::str::from_utf8(bytes).map_err(|_| HelloError::TextNotUtf8)?;
     Ok(text.to_owned())
 }
 
@@ -355,6 +393,7 @@ mod tests {
         #[test]
         fn decode_gives_what_was_encoded(
             numbers in any::<[u64; 8]>(), set in any::<u32>(), is_blank in any::<bool>(), is_peer in any::<bool>(), cluster in "[a-zé]{0,32}",
+            introduced in any::<Option<Vec<u64>>>(),
         ) {
             let hello = Hello {
                 role: if is_peer { Role::Peer } else { Role::Client },
@@ -369,6 +408,10 @@ mod tests {
                 lineage: Lineage(numbers[7]),
                 is_blank,
                 command_set: CommandSet(set),
+                introduction: introduced.map(|numbers| Introduction {
+                    ancestry: raftkv_base::types::Ancestry::new(numbers.iter().copied().map(Lineage)),
+                    places: numbers.into_iter().map(raftkv_base::meeting::Place).collect(),
+                }),
             };
             prop_assert_eq!(Hello::decode(&encoded(&hello)), Ok(hello));
         }

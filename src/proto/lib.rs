@@ -48,6 +48,7 @@ pub mod http;
 #[cfg(feature = "server")]
 pub mod inline;
 pub mod integer;
+pub mod introduction;
 #[cfg(feature = "server")]
 pub mod kept_reply;
 #[cfg(feature = "server")]

@@ -45,6 +45,9 @@ impl Cursor {
 
 /// The position in the reply to `PROXY STATUS` of the lineage that `RAFT UNFENCE` has overruled.
 pub const UNFENCED_FROM: usize = 6;
+/// The same for the [`Introduction`](crate::introduction::Introduction), which only a cluster with
+/// restored data sends.
+pub const INTRODUCTION: usize = 11;
 
 /// The index and the time of a committed entry.
 ///

@@ -29,8 +29,8 @@ use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 use raftkv_base::limits;
 use raftkv_base::types::{
-    BatchSeq, Boot, ClusterId, ClusterTime, CommandSet, Incarnation, Lineage, LogIndex, Revision,
-    ServerId, SnapshotId, Term,
+    Ancestry, BatchSeq, Boot, ClusterId, ClusterTime, CommandSet, Incarnation, Lineage, LogIndex,
+    Revision, ServerId, SnapshotId, Term,
 };
 
 use super::message::GatewayId;
@@ -96,6 +96,10 @@ const GATEWAY_BYTES: usize = 40;
 const NAME_ROWS: ServerId = ServerId(u64::MAX);
 const NAME_ROW_BYTES: usize = 24;
 
+/// The same for the ancestry, with three lineages in a row. A release that lacks command set 10 can
+/// thus still read the header, and report that it is too old.
+const ANCESTRY_ROWS: ServerId = ServerId(u64::MAX - 1);
+
 const _: () = assert!(2 * limits::FRAME_BYTES < IS_EARLY as usize);
 
 /// A snapshot's header: all state except the records and sections.
@@ -121,6 +125,8 @@ pub struct SnapshotHeader {
     pub command_set: CommandSet,
     /// The newest batch of every member's gateway, ordered by gateway.
     pub gateways: Vec<(GatewayId, Boot, BatchSeq)>,
+    /// Empty for a bootstrapped cluster, and before command set 10.
+    pub ancestry: Ancestry,
 }
 
 /// One key with its value and what the store knows about it.
@@ -248,7 +254,14 @@ impl SnapshotHeader {
         out.extend_from_slice(&length.to_le_bytes());
         assert_eq!(out.len() - start, HEADER_PREFIX_BYTES);
         out.extend_from_slice(&self.membership);
-        for (gateway, boot, seq) in &self.gateways {
+        let names = self.gateways.partition_point(|(id, ..)| id.server < ANCESTRY_ROWS);
+        let (before, after) = self.gateways.split_at(names);
+        let ancestry = (0..).zip(self.ancestry.lineages().chunks(3)).map(|(number, lineages)| {
+            let [a, b, c] = [0, 1, 2].map(|at| lineages.get(at).map_or(0, |it| it.0));
+            let (incarnation, admitted) = (Incarnation(number), LogIndex(a));
+            (GatewayId { server: ANCESTRY_ROWS, incarnation, admitted }, Boot(b), BatchSeq(c))
+        });
+        for (gateway, boot, seq) in before.iter().copied().chain(ancestry).chain(after.to_vec()) {
             let GatewayId { server, incarnation, admitted } = gateway;
             for number in [server.0, incarnation.0, admitted.0, boot.0, seq.0] {
                 out.extend_from_slice(&number.to_le_bytes());
@@ -271,6 +284,15 @@ impl SnapshotHeader {
         let membership_bytes = LittleEndian::read_u32(&prefix[80..84]) as usize;
         let (membership, rest) =
             rest.split_at_checked(membership_bytes).ok_or(SnapshotFault::BadHeader)?;
+        let command_set = CommandSet(LittleEndian::read_u32(&prefix[76..80]));
+        let mut gateways = decode_gateways(rest)?;
+        let ancestry = gateways
+            .extract_if(.., |(id, ..)| id.server == ANCESTRY_ROWS && command_set.records_ancestry())
+            .flat_map(|(id, boot, seq)| [id.admitted.0, boot.0, seq.0].map(Lineage));
+        let ancestry = Ancestry::new(ancestry);
+        if gateways.len() > limits::MEMBERS + 1 {
+            return Err(SnapshotFault::BadHeader);
+        }
         Ok(SnapshotHeader {
             cluster: ClusterId(number(12)),
             id: SnapshotId { index: LogIndex(number(20)), term: Term(number(28)) },
@@ -280,15 +302,16 @@ impl SnapshotHeader {
             revision: Revision(number(52)),
             digest: number(60),
             used_bytes: number(68),
-            command_set: CommandSet(LittleEndian::read_u32(&prefix[76..80])),
-            gateways: decode_gateways(rest)?,
+            command_set,
+            gateways,
+            ancestry,
         })
     }
 }
 
 fn decode_gateways(bytes: &[u8]) -> Result<Vec<(GatewayId, Boot, BatchSeq)>, SnapshotFault> {
     let (rows, rest) = bytes.as_chunks::<GATEWAY_BYTES>();
-    if !rest.is_empty() || rows.len() > limits::MEMBERS + 1 {
+    if !rest.is_empty() {
         return Err(SnapshotFault::BadHeader);
     }
     let gateway = |row: &[u8; GATEWAY_BYTES]| {
@@ -365,6 +388,14 @@ impl SnapshotHeader {
             memory_limit: id.admitted.0,
         };
         if record.row() == Some(row) { record } else { ClusterRecord::default() }
+    }
+
+    /// All that it says about its cluster's lineage and earlier ones.
+    pub fn known_ancestry(&self) -> Ancestry {
+        match self.ancestry.lineages() {
+            [] => Ancestry::new([self.cluster_record().identity]),
+            _ => self.ancestry.clone(),
+        }
     }
 
     /// The rows of `gateways` that belong to members.

@@ -357,6 +357,7 @@ mod tests {
             admitted: LogIndex(1),
         };
         SnapshotHeader {
+            ancestry: Default::default(),
             cluster: ClusterId(7),
             id: SnapshotId { index: LogIndex(1234), term: Term(5) },
             membership_index: LogIndex(3),

@@ -6,11 +6,8 @@
 //! another has been ready for a while. A draining node is usable only while no other is.
 //!
 //! The proxy serves one cluster at a time, identified by its lineage. Session IDs and cursors mean
-//! nothing in another, or in the same one after its disks were reverted to copies. Once the proxy has
-//! seen a cluster's successor, it uses that cluster only if the operator has unfenced it.
-//!
-//! It moves on only to a successor, or to a cluster that answers at most of the voters' addresses.
-//! Any other may be a rehearsal or a stray node, while the real cluster is only away.
+//! nothing in another, or in the same one after its disks were reverted to copies. `following.rs` says
+//! which cluster that is.
 
 use std::time::Duration;
 
@@ -23,6 +20,7 @@ use raftkv_proto::proxy::Landmark;
 use raftkv_proto::unready::{DRAINING, denied};
 
 use super::Settings;
+use super::following::Followed;
 use super::io::{Effect, Io, SocketId};
 use super::node::{Condition, Member, Needs, Node, NodeReport, Status};
 use super::wire::Wire;
@@ -59,8 +57,7 @@ pub(super) struct Cluster {
     lineage: Option<Lineage>,
     /// Whether a node of that lineage has ever been usable. Until then, any ready node overrules it.
     is_confirmed: bool,
-    /// The addresses of each of that cluster's last known voters. Empty if the proxy may not list them.
-    voters: Vec<Vec<String>>,
+    followed: Followed,
     /// The newest entry that the cluster is known to have committed.
     newest_entry: Landmark,
     /// When a node was last usable.
@@ -84,7 +81,7 @@ impl Cluster {
             usability: Vec::new(),
             lineage: None,
             is_confirmed: false,
-            voters: Vec::new(),
+            followed: Followed::default(),
             newest_entry: Landmark::default(),
             usable_at: Instant::ZERO,
             lease_leader: None,
@@ -266,14 +263,8 @@ impl Cluster {
         self.newest_entry = self.newest_entry.max(last);
     }
 
-    /// The cluster that has taken over from a node's, unless the operator has overruled that.
-    fn successor_of(&self, node: &Node) -> Option<Lineage> {
-        let mut seen = self.nodes.iter().map(|it| it.lineage).chain(self.lineage);
-        seen.find(|other| other.succeeds(node.lineage) && *other != node.unfenced_from)
-    }
-
     fn is_own(&self, node: &Node) -> bool {
-        Some(node.lineage) == self.lineage && self.successor_of(node).is_none()
+        Some(node.lineage) == self.lineage && !self.followed.is_replaced(&self.nodes, node)
     }
 
     fn has_ready_node(&self) -> bool {
@@ -293,60 +284,30 @@ impl Cluster {
             Vec::from_iter(self.nodes.iter().filter(is_voter).map(|it| it.address.clone()))
         };
         let voters = status.members.iter().filter(|it| !it.is_learner).map(addresses);
-        self.voters = voters.filter(|names| !names.is_empty()).collect();
-    }
-
-    /// Whether a cluster is ready at most of the voters' addresses, or at most of all addresses if the
-    /// voters are unknown.
-    fn has_taken_the_addresses(&self, lineage: Lineage) -> bool {
-        let taken = self.nodes.iter().filter(|it| it.lineage == lineage && is_serving(it));
-        let is_taken = |names: &&Vec<String>| taken.clone().any(|it| names.contains(&it.address));
-        match self.voters.len() {
-            0 => 2 * taken.clone().count() > self.nodes.len(),
-            voters => 2 * self.voters.iter().filter(is_taken).count() > voters,
-        }
+        self.followed.voters = voters.filter(|names| !names.is_empty()).collect();
     }
 
     /// Adopts the lineage of most ready nodes at the start, and later one that has replaced it.
     fn choose_lineage(&mut self, settings: &Settings, io: &mut Io, now: Instant) {
-        if self.nodes.iter().any(|node| self.is_usable(node)) {
+        if let Some(node) = self.nodes.iter().find(|node| self.is_usable(node)) {
+            self.followed.ancestry.clone_from(&node.introduction.ancestry);
             self.is_confirmed = true;
             return;
         }
-        let ready =
-            self.nodes.iter().filter(|it| is_serving(it) && self.successor_of(it).is_none());
+        let (nodes, followed) = (&self.nodes, &self.followed);
+        let ready = nodes.iter().filter(|it| it.is_serving() && !followed.is_replaced(nodes, it));
         if ready.clone().next().is_none() {
             return self.guess_lineage();
         }
-        let lineages = ready.clone().map(|it| it.lineage);
-        let next = match self.lineage.filter(|_| self.is_confirmed) {
-            None => {
-                let count = |lineage| lineages.clone().filter(|it| *it == lineage).count();
-                let has_heard_all = self.nodes.iter().all(|it| it.condition != Condition::Unknown);
-                let is_largest = |lineage: &Lineage| {
-                    lineages.clone().all(|it| it == *lineage || count(it) < count(*lineage))
-                };
-                let largest = lineages.clone().find(is_largest);
-                largest.filter(|it| has_heard_all || self.has_taken_the_addresses(*it))
-            }
-            Some(current) => {
-                // The addresses of a successor's lost nodes may outnumber its own.
-                let may_return = self.voters.is_empty()
-                    && current.is_successor()
-                    && self.nodes.iter().any(|it| it.lineage == current);
-                let has_waited = now.since(self.usable_at) >= settings.timeout;
-                let has_replaced = |node: &&Node| {
-                    node.unfenced_from == current
-                        || !may_return && self.has_taken_the_addresses(node.lineage)
-                };
-                let replacement = ready.clone().find(has_replaced).filter(|_| has_waited);
-                lineages
-                    .clone()
-                    .find(|it| it.succeeds(current))
-                    .or(replacement.map(|it| it.lineage))
-            }
+        let has_waited = now.since(self.usable_at) >= settings.timeout;
+        let next = match self.is_confirmed {
+            false => followed.first_choice(nodes),
+            true => ready.clone().find(|it| {
+                followed.is_succeeded_by(it) || has_waited && followed.may_move_to(nodes, it)
+            }),
         };
-        let Some(lineage) = next else { return };
+        let Some(next) = next else { return };
+        let (lineage, ancestry) = (next.lineage, next.introduction.ancestry.clone());
         if !self.is_confirmed
             && let Some(other) = ready.clone().find(|node| node.lineage != lineage)
         {
@@ -359,7 +320,7 @@ impl Cluster {
             );
             io.log(Level::Warn, text);
         }
-        (self.is_confirmed, self.voters) = (true, Vec::new());
+        (self.is_confirmed, self.followed) = (true, Followed { ancestry, voters: Vec::new() });
         if let Some(previous) = self.lineage.replace(lineage) {
             let text = format!(
                 "the nodes now belong to another cluster, with lineage {} instead of {}; closing \
@@ -379,9 +340,12 @@ impl Cluster {
             let mut known = self
                 .nodes
                 .iter()
-                .filter(|it| it.answers() && it.lineage != Lineage::ZERO && !it.has_wrong_data())
-                .map(|it| it.lineage);
-            self.lineage = known.next().filter(|first| known.all(|other| other == *first));
+                .filter(|it| it.answers() && it.lineage != Lineage::ZERO && !it.has_wrong_data());
+            let first = known.next().filter(|first| {
+                known.all(|other| other.lineage == first.lineage)
+                    && self.followed.may_move_to(&self.nodes, first)
+            });
+            self.lineage = first.map(|it| it.lineage);
         }
     }
 
@@ -499,14 +463,14 @@ impl Cluster {
             Condition::Unknown => "it has not answered yet".to_owned(),
             Condition::Down(reason) | Condition::Unavailable(_, reason) => reason.clone(),
             Condition::Outdated => outdated(),
-            Condition::Ready if self.successor_of(node).is_some() => {
+            Condition::Ready if self.followed.is_replaced(&self.nodes, node) => {
                 "another cluster has taken over from its own; to return to it, fence and unfence \
                  it, as docs/REGIONS.md explains"
                     .to_owned()
             }
             Condition::Ready if self.lineage.is_none() => {
-                "other nodes have not answered yet, or as many belong to another cluster; list only \
-                 one cluster in --nodes"
+                "other nodes have not answered yet, as many belong to another cluster, or its cluster \
+                 is a copy that has few of these addresses; list only one cluster in --nodes"
                     .to_owned()
             }
             Condition::Ready => {
@@ -523,10 +487,6 @@ impl Cluster {
         };
         self.nodes.iter().map(report).collect()
     }
-}
-
-fn is_serving(node: &Node) -> bool {
-    node.condition == Condition::Ready || node.is_draining()
 }
 
 fn outdated() -> String {

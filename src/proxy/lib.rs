@@ -46,6 +46,7 @@ mod closures;
 mod cluster;
 mod connection;
 mod control;
+mod following;
 mod io;
 mod listening;
 mod node;

@@ -15,7 +15,8 @@ use std::time::Duration;
 use log::Level;
 use raftkv_base::limits;
 use raftkv_base::types::{Instant, Lineage, Nonce, ServerId};
-use raftkv_proto::proxy::{CHECKED_LINKS, Landmark, LinkState, UNFENCED_FROM};
+use raftkv_proto::introduction::Introduction;
+use raftkv_proto::proxy::{CHECKED_LINKS, INTRODUCTION, Landmark, LinkState, UNFENCED_FROM};
 use raftkv_proto::reply_decoder::Value;
 use raftkv_proto::unready::Unready;
 
@@ -93,6 +94,7 @@ pub(super) struct Node {
     /// When the next failure of a single connection may be logged.
     quiet_until: Instant,
     pub(crate) lineage: Lineage,
+    pub(crate) introduction: Introduction,
     /// The cluster to which its own no longer yields, because the operator has lifted that fence.
     pub(crate) unfenced_from: Lineage,
     /// The first and the last entry of the newest term that it has applied.
@@ -139,6 +141,7 @@ impl Node {
             heard_at: Instant::ZERO,
             quiet_until: Instant::ZERO,
             lineage: Lineage::ZERO,
+            introduction: Introduction::default(),
             unfenced_from: Lineage::ZERO,
             landmarks: Default::default(),
             is_leader: false,
@@ -327,6 +330,10 @@ impl Node {
         }
     }
 
+    pub(crate) fn is_serving(&self) -> bool {
+        self.condition == Condition::Ready || self.is_draining()
+    }
+
     fn is_spare(&self, socket: SocketId) -> bool {
         self.spare.as_ref().is_some_and(|spare| spare.wire.socket == socket)
     }
@@ -410,6 +417,11 @@ impl Node {
         };
         (self.reads_by_lease, self.needs_login) = (number(4) == 1, number(5) == 1);
         self.unfenced_from = Lineage(number(UNFENCED_FROM));
+        let introduction = match parts.get(INTRODUCTION) {
+            Some(Value::Bulk(bytes)) => Some(&bytes[..]),
+            _ => None,
+        };
+        self.introduction = Introduction::of_status(self.lineage, introduction);
         self.landmarks = [7, 9].map(|at| Landmark { index: number(at), time: number(at + 1) });
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let condition = match &state[..] {

@@ -74,7 +74,7 @@ pub(super) struct Ballot {
 
 impl Raft {
     /// Whether this node may help bootstrap the cluster: it is an initial member and has no state.
-    pub(super) fn is_bootstrapping(&self) -> bool {
+    pub fn is_bootstrapping(&self) -> bool {
         let is_empty = self.log.last_index() == LogIndex::ZERO && self.membership().is_empty();
         is_empty && self.initial_members.iter().any(|member| member.id == self.id)
     }
@@ -109,6 +109,15 @@ impl Raft {
         }
     }
 
+    /// Keeps this node from campaigning and voting in a bootstrap, or lets it do so again.
+    pub fn hold_bootstrap(&mut self, is_held: bool) {
+        self.is_bootstrap_held = is_held;
+    }
+
+    fn may_bootstrap(&self) -> bool {
+        self.is_bootstrapping() && !self.is_bootstrap_held
+    }
+
     /// Keeps this node out of any bootstrap.
     pub fn cancel_bootstrap(&mut self, now: Instant) {
         self.initial_members.clear();
@@ -141,7 +150,7 @@ impl Raft {
         let is_complete = || self.unlinked_initial_members().next().is_none();
         let start = now.max(self.hurries_bootstrap_from);
         let is_sooner = self.current_term == Term::ZERO && start < self.election_deadline;
-        if is_sooner && self.initial_members.len() > 1 && self.is_bootstrapping() && is_complete() {
+        if is_sooner && self.initial_members.len() > 1 && self.may_bootstrap() && is_complete() {
             self.fast_election_until = start.after(self.config.election_timeout.1);
             let delay = self.random_between(FAST_PRE_VOTE_DELAY.0, FAST_PRE_VOTE_DELAY.1);
             self.election_deadline = self.election_deadline.min(start.after(delay));
@@ -171,7 +180,7 @@ impl Raft {
     /// Handles an expired election timer by starting a pre-vote, if this node may campaign.
     pub(super) fn election_timed_out(&mut self, now: Instant) {
         let has_lost_state = self.recovering || self.repair_target.is_some();
-        let may_campaign = self.may_campaign() || self.is_bootstrapping();
+        let may_campaign = self.may_campaign() || self.may_bootstrap();
         if has_lost_state || !may_campaign || self.awaits_members(now) {
             self.note_leader_loss(now, false);
             self.leader = None;
@@ -514,7 +523,7 @@ impl Raft {
     /// it lists.
     fn would_follow(&self, request: &RequestVote) -> bool {
         let bootstrap_allowed = !request.bootstrap
-            || self.is_bootstrapping() && self.unlinked_initial_members().next().is_none();
+            || self.may_bootstrap() && self.unlinked_initial_members().next().is_none();
         let end = LogEnd { term: request.last_log_term, index: request.last_log_index };
         let would_follow = bootstrap_allowed && self.log.is_up_to_date(end.index, end.term);
         if would_follow && self.repair_target > Some(end) && !is_on(Mutation::RepairVotesFreely) {

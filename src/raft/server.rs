@@ -190,6 +190,8 @@ pub struct Raft {
     pub(super) awaits_members_until: Instant,
     /// The earliest time at which `hurry_bootstrap` starts an election.
     pub(super) hurries_bootstrap_from: Instant,
+    /// See [`Raft::hold_bootstrap`].
+    pub(super) is_bootstrap_held: bool,
     pub(super) punctuality: Punctuality,
     /// The connected peers, each with the incarnation from its handshake.
     pub(super) links: BTreeMap<ServerId, Incarnation>,
@@ -276,6 +278,7 @@ impl Raft {
             fast_election_until: Instant::ZERO,
             awaits_members_until: Instant::ZERO,
             hurries_bootstrap_from: Instant::ZERO,
+            is_bootstrap_held: false,
             punctuality: Punctuality::default(),
             links: BTreeMap::new(),
             withheld: VecDeque::new(),

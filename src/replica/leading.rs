@@ -20,6 +20,7 @@ pub(super) struct Leading {
     pub(crate) lagging_ms: Option<i64>,
     /// Whether it has appended that the default user needs a password.
     pub(crate) has_required_password: bool,
+    pub(crate) has_logged_lineage: bool,
     /// The cluster in whose favour it has last appended a fence.
     pub(crate) fenced_for: Option<raftkv_base::types::Lineage>,
 }

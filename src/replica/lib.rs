@@ -116,6 +116,8 @@ struct Monotone {
 /// The Raft log and the state machine built from it.
 #[derive(Debug)]
 pub struct Replica {
+    /// That of this node's cluster, which the node keeps current.
+    pub lineage: raftkv_base::types::Lineage,
     id: ServerId,
     raft: Raft,
     machine: StateMachine,
@@ -154,6 +156,7 @@ pub struct Replica {
 impl Replica {
     pub fn new(raft: Raft, known_command_set: CommandSet) -> Replica {
         Replica {
+            lineage: Default::default(),
             id: raft.id(),
             unapplied_set: Default::default(),
             raft,
@@ -387,6 +390,7 @@ impl Replica {
     /// commands. The empty batch uses up its sequence number and tells its gateway why it was
     /// refused.
     pub fn append_batch(&mut self, now: Instant, payload: Bytes) {
+        self.log_lineage(now);
         if !self.may_append() {
             return;
         }

@@ -5,9 +5,8 @@
 
 use std::ops::ControlFlow;
 
-use raftkv_base::limits;
 use raftkv_base::types::{
-    BatchSeq, Boot, ClusterId, ClusterTime, CommandSet, Incarnation, Lineage, LogIndex, Revision,
+    Ancestry, BatchSeq, Boot, ClusterId, ClusterTime, CommandSet, Incarnation, Lineage, LogIndex,
     ServerId, SnapshotId, WallClock,
 };
 use raftkv_commands::versions;
@@ -31,6 +30,7 @@ use crate::gateways;
 pub struct NewCluster {
     /// Name and lineage.
     pub cluster: ClusterId,
+    pub lineage: Lineage,
     /// The voter's ID.
     pub server: ServerId,
     /// Its data directory.
@@ -72,11 +72,7 @@ pub fn restored_header(
         return Err(RestoreError::CommandSet(old.command_set));
     }
     let id = SnapshotId { index: old.id.index.next(), term: old.id.term.next() };
-    let by_clock = new.founded.0.checked_mul(limits::RESTORE_REVISIONS_A_MS);
-    let revision = by_clock
-        .filter(|by_clock| *by_clock > old.revision.0)
-        .or_else(|| old.revision.0.checked_add(limits::RESTORE_REVISIONS));
-    let revision = revision.map(Revision).ok_or(RestoreError::Exhausted)?;
+    let revision = old.revision.after_copy(new.founded).ok_or(RestoreError::Exhausted)?;
     if id.index == old.id.index || id.term == old.id.term {
         return Err(RestoreError::Exhausted);
     }
@@ -108,6 +104,10 @@ pub fn restored_header(
         used_bytes: old.used_bytes,
         command_set: old.command_set,
         gateways: record.row().into_iter().chain(rows).collect(),
+        ancestry: match old.command_set.records_ancestry() {
+            true => old.known_ancestry().of_descendant(new.lineage),
+            false => Ancestry::default(),
+        },
     })
 }
 
@@ -282,7 +282,8 @@ pub fn begin_snapshot_of(machine: &mut StateMachine, cluster: ClusterId, out: &m
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use raftkv_base::types::{ClusterTime, Term};
+    use raftkv_base::limits;
+    use raftkv_base::types::{ClusterTime, Revision, Term};
     use raftkv_commands::{Execution, TABLE};
     use raftkv_proto::args::{Args, push_arg};
     use raftkv_proto::batch::BatchBuilder;
@@ -303,6 +304,7 @@ mod tests {
             used_bytes: 4,
             command_set: CommandSet::NEWEST,
             gateways: Vec::new(),
+            ancestry: Ancestry::new((1..=7).map(|number| Lineage::copy_of(number, number))),
         };
         let mut file = Vec::new();
         let mut encoder = SnapshotEncoder::new(&header, &mut file);
@@ -320,6 +322,7 @@ mod tests {
     fn new_cluster() -> NewCluster {
         NewCluster {
             cluster: ClusterId(2),
+            lineage: Lineage::copy_of(1, 2),
             server: ServerId(7),
             incarnation: Incarnation(8),
             peer: "p:1".to_owned(),
@@ -367,6 +370,11 @@ mod tests {
                     assert!(membership.is_quorum(|id| id == ServerId(7)));
                     assert_eq!(membership.members().len(), 1);
                     assert_eq!(new.gateways.len(), 1);
+                    let (own, earlier) = new.ancestry.lineages().split_first().unwrap();
+                    assert_eq!(
+                        (*own, earlier),
+                        (new_cluster().lineage, header.ancestry.lineages())
+                    );
                 }
                 SnapshotItem::Section(section, bytes) => sections.push((section, bytes.to_vec())),
                 SnapshotItem::Record(record) => {

@@ -57,6 +57,24 @@ impl Replica {
         }
     }
 
+    /// On the leader, logs its cluster's lineage unless the state has it. This must precede the term's
+    /// first write, which could otherwise repeat a revision of the cluster that this one has cloned.
+    #[inline]
+    pub fn log_lineage(&mut self, now: Instant) {
+        let own = self.lineage;
+        if own.is_restored()
+            && self.machine.ancestry().own() != own
+            && !self.leading.get(&self.raft).has_logged_lineage
+            && self.logged_command_set().records_ancestry()
+            && self.may_append()
+            && !self.is_log_reserved()
+        {
+            let index =
+                self.raft.propose(now, EntryKind::Empty, EmptyPayload::Lineage(own).encode());
+            self.leading.get_mut(&self.raft).has_logged_lineage = index.is_some();
+        }
+    }
+
     /// On the leader, logs a fence in favour of `other`, once the command set allows that.
     pub fn log_fence(&mut self, now: Instant, other: Lineage) {
         if self.leading.get(&self.raft).fenced_for != Some(other)

@@ -54,6 +54,7 @@ pub(crate) fn entry(index: u64, term: u64) -> Entry {
 /// A snapshot's header, and its whole file.
 pub(crate) fn snapshot(id: SnapshotId) -> (SnapshotHeader, Bytes) {
     let header = SnapshotHeader {
+        ancestry: Default::default(),
         cluster: ClusterId::from_name("test"),
         id,
         membership_index: LogIndex(1),

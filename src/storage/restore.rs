@@ -138,6 +138,11 @@ impl DirectoryBuilder {
         self.identity.cluster
     }
 
+    /// Its lineage.
+    pub fn lineage(&self) -> Lineage {
+        self.storage.meta.lineage
+    }
+
     /// The directory's random ID.
     pub fn incarnation(&self) -> Incarnation {
         self.identity.incarnation

@@ -6,6 +6,7 @@ mod failover;
 mod fuzz;
 mod layering;
 mod linearizability;
+mod meetings;
 mod node;
 mod raft;
 mod sim;

@@ -16,7 +16,7 @@ use raftkv_base::types::{
 use raftkv_config::{NodeConfig, Overrides, Settings};
 use raftkv_node::{Input, Role};
 use raftkv_proto::entry::EntryKind;
-use raftkv_proto::hello::{Hello, HelloRefused, Refusal};
+use raftkv_proto::hello::{Hello, PeerRefusal, Refusal};
 use raftkv_proto::message::{Message, Packet, ReadId, RequestVote};
 use raftkv_proto::peer_message;
 use raftkv_proto::peer_note::PeerNote;
@@ -430,7 +430,7 @@ impl World {
             6 if reader.one_in(4) => hello.receiver_incarnation = Incarnation(5),
             7 if reader.one_in(4) => {
                 let text = "an old copy".to_owned();
-                let refused = HelloRefused { code: Refusal::OldCopy, text };
+                let refused = PeerRefusal::new(Refusal::OldCopy, text);
                 let input = Input::HelloRefused { peer: Some(from), refused };
                 self.servers[0].node.handle(now, input, &mut Vec::new());
                 return;
@@ -562,6 +562,7 @@ fn hello(from: ServerId, to: ServerId, boot: Boot) -> Hello {
         lineage: Lineage::ZERO,
         is_blank: false,
         command_set: CommandSet::NEWEST,
+        introduction: None,
     }
 }
 

@@ -1,8 +1,8 @@
 //! What a lineage's number says about the origin of its cluster.
 //!
-//! The number is the only part of a cluster's identity that every handshake, proxy and client sees,
-//! so it also records where the cluster's data came from. Two lineages are then enough to tell which
-//! of two clusters may serve. The layouts, from the highest bit:
+//! The number says whether its cluster has replaced or copied another, and holds a hash of that one.
+//! For a cluster from before command set 10, this is the only record of its
+//! [`Ancestry`](super::Ancestry). The layouts, from the highest bit:
 //!
 //! ```text
 //! bootstrapped   b007ed   40 random bits
@@ -17,7 +17,8 @@
 //! Releases up to 0.7.0 drew all 64 bits at random for both. The chance that such a number appears to
 //! be related to a given cluster is below one in 2^35.
 
-use super::{ClusterId, Lineage, Revision, fnv};
+use super::{ClusterId, Lineage, Revision, WallClock, fnv};
+use crate::limits;
 
 const BOOTSTRAPPED: u64 = 0x00b0_07ed;
 const SUCCESSOR: u64 = 0x5c;
@@ -29,6 +30,16 @@ const fn low_bits(number: u64, count: u32) -> u64 {
 
 const fn tag_of(number: u64) -> u64 {
     fnv(number, &number.to_be_bytes()) >> 36
+}
+
+impl Revision {
+    /// The revision after which a cluster continues that takes this data at the time `now`. `None` if
+    /// that would overflow.
+    pub fn after_copy(self, now: WallClock) -> Option<Revision> {
+        let by_clock = now.0.checked_mul(limits::RESTORE_REVISIONS_A_MS);
+        let later = by_clock.filter(|by_clock| *by_clock > self.0);
+        later.or(self.0.checked_add(limits::RESTORE_REVISIONS)).map(Revision)
+    }
 }
 
 impl Lineage {
@@ -83,31 +94,33 @@ impl Lineage {
     }
 
     /// Whether this cluster has taken over from `other`, directly or through further takeovers.
-    pub fn succeeds(self, other: Lineage) -> bool {
+    pub(super) fn succeeds(self, other: Lineage) -> bool {
         let [own, theirs] = [self, other].map(Lineage::succession);
         other != Lineage::ZERO && own.0 == theirs.0 && own.1 > theirs.1
     }
 
-    /// Whether this cluster is a copy of `other`. Both have this name.
-    pub fn is_copy_of(self, other: Lineage, name: &str) -> bool {
-        self.is_copy() && self.tag() == tag_of(other.fingerprint(name))
+    /// Whether this cluster has taken over from `other`, or is a copy of it. Both have this name.
+    pub(super) fn comes_from(self, other: Lineage, name: &str) -> bool {
+        self.succeeds(other) || self.is_copy() && self.tag() == tag_of(other.fingerprint(name))
     }
 
-    /// Whether the two clusters have a takeover between them, or have taken over from the same one.
-    pub fn shares_line_with(self, other: Lineage) -> bool {
-        self.succession().0 == other.succession().0
+    /// Whether both clusters name the same one as the source of their data.
+    pub(super) fn has_same_source(self, other: Lineage) -> bool {
+        [self, other].iter().all(|it| it.is_copy() || it.is_successor())
+            && self.tag() == other.tag()
     }
 
-    /// Whether `other` is in this cluster's line of takeovers, or is a copy of that line's first cluster.
-    pub fn may_have_replaced(self, other: Lineage) -> bool {
-        self.shares_line_with(other) || other.is_copy() && other.tag() == self.succession().0
-    }
-
-    /// The revision after which a bootstrapped cluster starts. It is random, so that the session IDs,
-    /// lease IDs and watch positions of an earlier cluster at the same addresses mean nothing to it.
-    /// It is small, because a revision above 32 bits needs more memory in every key.
-    pub const fn first_revision(self) -> Revision {
+    /// The revision after which a cluster starts that bootstraps under command set 9. It is random, so
+    /// that the IDs and watch positions of an earlier cluster at the same addresses mean nothing to it.
+    pub const fn random_revision(self) -> Revision {
         Revision(low_bits(self.0, 30))
+    }
+
+    /// The same for later command sets. It follows the clock, so it is above the earlier cluster's.
+    pub fn first_revision(self, now: WallClock) -> Revision {
+        let ms = now.0.saturating_sub(limits::FIRST_REVISION_EPOCH_MS);
+        let by_clock = ms.saturating_mul(limits::FIRST_REVISIONS_A_MS).min(limits::FIRST_REVISION);
+        Revision(by_clock + low_bits(self.0, 10)).max(self.random_revision())
     }
 
     fn tag(self) -> u64 {
@@ -138,9 +151,18 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn first_revision_follows_the_clock_and_fits_a_lua_number() {
+        let at = |seed, ms| Lineage::bootstrapped(seed).first_revision(WallClock(ms)).0;
+        let today = 1_800_000_000_000;
+        assert!(at(0, today + 1000) > at(u64::MAX, today) + 190_000);
+        assert!(at(u64::MAX, u64::MAX) < 10u64.pow(14) - 10u64.pow(12));
+        assert_ne!(at(1 << 40, 0), at(2 << 40, 0), "a wrong clock leaves it random");
+    }
+
     proptest! {
         #[test]
-        fn only_a_takeover_succeeds_and_only_a_copy_yields([seed, a, b] in any::<[u64; 3]>()) {
+        fn only_a_takeover_succeeds_and_a_copy_names_its_origin([seed, a, b] in any::<[u64; 3]>()) {
             let copy_of = |origin: Lineage, random| Lineage::copy_of(origin.fingerprint("main"), random);
             let stranger = Lineage::bootstrapped(!seed);
             for first in [Lineage::bootstrapped(seed), copy_of(stranger.successor(a), b), Lineage(seed >> 8 | 1)] {
@@ -151,10 +173,9 @@ mod tests {
                     prop_assert!(!other.succeeds(first) && !other.succeeds(second));
                 }
                 prop_assert!(!second.succeeds(first.successor(b)));
-                prop_assert!(copy.is_copy_of(first, "main") && !copy.is_copy_of(copy_of(first, b), "main"));
-                prop_assert!(copy_of(third, b).is_copy_of(third, "main"));
-                prop_assert!(!first.is_copy_of(copy, "main") && !second.is_copy_of(first, "main"));
-                prop_assert!(!copy.is_copy_of(stranger, "main"));
+                prop_assert!(copy.comes_from(first, "main") && !copy.comes_from(copy_of(first, b), "main"));
+                prop_assert!(copy_of(third, b).comes_from(third, "main"));
+                prop_assert!(!first.comes_from(copy, "main") && !copy.comes_from(stranger, "main"));
             }
         }
     }

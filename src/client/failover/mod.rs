@@ -67,6 +67,7 @@ mod classify;
 mod command;
 mod endpoints;
 mod error;
+pub(crate) mod following;
 mod lock;
 mod machine;
 mod pending;

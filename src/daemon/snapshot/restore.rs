@@ -321,6 +321,7 @@ pub fn new_cluster(config: &Settings, founding: &DirectoryBuilder) -> NewCluster
     let own = config.own();
     NewCluster {
         cluster: founding.cluster(),
+        lineage: founding.lineage(),
         server: config.id,
         incarnation: founding.incarnation(),
         peer: own.peer.clone(),

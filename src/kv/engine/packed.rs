@@ -1,7 +1,8 @@
 //! The layout of a small record in its slot: header, key and value, stored contiguously.
 //!
 //! Absent fields take no space: with a short key and value, a 32-bit revision and no deadline, the
-//! header is six bytes. The format never leaves the process, so it may change between versions.
+//! header is six bytes. The slab passes revisions relative to a base, so that most fit 32 bits. The
+//! format never leaves the process, so it may change between versions.
 //!
 //! ```text
 //! short   key length u8 (below 248), value length u8, revision u32

@@ -15,7 +15,7 @@ use super::holes::Holes;
 use super::large_values::LargeValues;
 use super::packed;
 use super::prefetch::prefetch;
-use super::record::{Record, RecordRef};
+use super::record::{Record, RecordRef, untagged};
 
 const PAGE_BYTES: usize = limits::STORE_PAGE_BYTES;
 
@@ -70,6 +70,9 @@ pub(crate) struct Slab {
     standalone_count: usize,
     /// May still list entries that compaction has removed from the end of `standalone`.
     vacant_standalone: Vec<u32>,
+    /// Slots hold a revision's distance from this one, which usually fits 32 bits. It is chosen so that
+    /// the first record's revision is in the middle of that range.
+    base: u64,
     pub(super) holes: Holes,
     pub(super) large: LargeValues,
 }
@@ -103,16 +106,25 @@ struct Standalone {
 }
 
 impl Slab {
+    #[inline]
+    fn relative(&self, revision: Revision) -> Revision {
+        Revision(revision.0.wrapping_sub(self.base))
+    }
+
     /// Stores a record.
     pub(crate) fn put(&mut self, record: RecordRef<'_>) -> Handle {
-        let length = packed::length(&record);
+        if self.pages.is_empty() {
+            self.base = untagged(record.revision).0.saturating_sub(1 << 31);
+        }
+        let stored = RecordRef { revision: self.relative(record.revision), ..record };
+        let length = packed::length(&stored);
         if length <= SMALL_BYTES
             && let Some(handle) = self.take_slot(class_of(length))
         {
             let Location::Slot(page, slot) = location_of(handle) else {
                 unreachable!("a slot is in a page");
             };
-            packed::write(self.slot_mut(page, slot), &record);
+            packed::write(self.slot_mut(page, slot), &stored);
             return handle;
         }
         self.put_standalone(record.key.into(), record.to_record())
@@ -141,7 +153,13 @@ impl Slab {
     #[inline]
     pub(crate) fn record(&self, handle: Handle) -> RecordRef<'_> {
         match location_of(handle) {
-            Location::Slot(page, slot) => packed::read(self.at_slot(page, slot)),
+            Location::Slot(page, slot) => {
+                let stored = packed::read(self.at_slot(page, slot));
+                RecordRef {
+                    revision: Revision(stored.revision.0.wrapping_add(self.base)),
+                    ..stored
+                }
+            }
             Location::Standalone(index) => {
                 let standalone = self.standalone[index].as_ref().expect("the handle is valid");
                 standalone.record.with_key(&standalone.key)
@@ -164,7 +182,8 @@ impl Slab {
     /// Replaces a record with one of the same key. If that needs another slot, returns the new
     /// handle and leaves the old record for the caller to free.
     pub(crate) fn overwrite(&mut self, handle: Handle, record: RecordRef<'_>) -> Option<Handle> {
-        let length = packed::length(&record);
+        let stored = RecordRef { revision: self.relative(record.revision), ..record };
+        let length = packed::length(&stored);
         match location_of(handle) {
             Location::Slot(page, slot) => {
                 let bytes = self.slot_mut(page, slot);
@@ -172,7 +191,7 @@ impl Slab {
                 if bytes.len().wrapping_sub(length) < FINE_STEP_BYTES
                     || length <= SMALL_BYTES && slot_bytes(class_of(length)) == bytes.len()
                 {
-                    packed::overwrite(bytes, &record);
+                    packed::overwrite(bytes, &stored);
                     return None;
                 }
             }
@@ -220,6 +239,7 @@ impl Slab {
         let index = match location_of(handle) {
             Location::Standalone(index) => index,
             Location::Slot(page, slot) => {
+                let revision = self.relative(revision);
                 return packed::patch(self.slot_mut(page, slot), offset, patch, revision);
             }
         };

@@ -90,8 +90,8 @@ pub struct Store {
     deadlines: BTreeSet<(ClusterTime, Box<[u8]>)>,
     clock: ClusterTime,
     revision: Revision,
-    /// The random revision after which it has started. A snapshot does not need it, because the
-    /// history then starts later.
+    /// The revision after which it has started, or continued as a clone. A snapshot does not need it,
+    /// because the history then starts later.
     first_revision: Revision,
     /// The size of all keys and values, plus the key copies in `deadlines`.
     content_bytes: usize,
@@ -315,7 +315,11 @@ impl Store {
         self.revision
     }
 
-    /// Starts the revisions of an empty store after this one.
+    pub(crate) fn first_revision(&self) -> Revision {
+        self.first_revision
+    }
+
+    /// Starts the revisions of an empty store or of a clone after this one.
     pub(crate) fn start_after(&mut self, revision: Revision) {
         (self.revision, self.first_revision) = (revision, revision);
     }

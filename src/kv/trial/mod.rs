@@ -103,7 +103,7 @@ pub fn is_replayable(entry: &Entry) -> bool {
         _ if changes_users(entry) => false,
         EntryKind::Empty => !matches!(
             EmptyPayload::of(entry),
-            Some(EmptyPayload::Part(_) | EmptyPayload::CacheKeys(_))
+            Some(EmptyPayload::Part(_) | EmptyPayload::CacheKeys(_) | EmptyPayload::Lineage(_))
         ),
         EntryKind::Batch => {
             !matches!(upload_step(entry), Some(UploadStep::Run { .. } | UploadStep::Limit(_)))

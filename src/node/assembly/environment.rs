@@ -5,6 +5,8 @@ use raftkv_kv::script::Timer;
 use raftkv_proto::stored_log::RecoveredPrefix;
 use raftkv_replica::Panics;
 
+use crate::FormerMembers;
+
 /// A node's surroundings. The default suits a test that keeps the whole log in memory.
 #[derive(Debug)]
 pub struct Environment {
@@ -17,6 +19,8 @@ pub struct Environment {
     pub panics: Panics,
     /// What the previous process was last told to save with `Effect::SaveCopiedAt`.
     pub copied_at: LogIndex,
+    /// What an earlier process has noted of [`Node::unlisted_members`](crate::Node::unlisted_members).
+    pub former_members: FormerMembers,
     /// Measures the time of scripts.
     pub script_timer: Timer,
     /// Identifies the machine whose RAM this node shares with others; 0 if it has its own.
@@ -40,6 +44,7 @@ impl Default for Environment {
             prefix: None,
             panics: Panics::default(),
             copied_at: LogIndex::ZERO,
+            former_members: FormerMembers::default(),
             script_timer: raftkv_kv::state::scripts::ScriptSettings::default().timer,
             machine: 0,
             entropy: None,

@@ -12,7 +12,7 @@ use raftkv_base::types::{
 };
 use raftkv_config::Settings;
 use raftkv_proto::entry::Entry;
-use raftkv_proto::hello::HelloRefused;
+use raftkv_proto::hello::PeerRefusal;
 use raftkv_proto::message::Packet;
 use raftkv_proto::scrub::ScrubStatus;
 use raftkv_proto::trust::Trust;
@@ -39,7 +39,7 @@ pub enum Input {
     WallClock { wall: WallClock },
     /// A peer has refused this node's handshake. `peer` is `None` if the address was dialled without
     /// knowing the node's ID.
-    HelloRefused { peer: Option<ServerId>, refused: HelloRefused },
+    HelloRefused { peer: Option<ServerId>, refused: PeerRefusal },
     /// An accepted handshake could not be recorded, because the disk is full. The peer will retry.
     HelloUnrecorded { verdict: Box<Verdict> },
     /// A peer is connected, and both sides have accepted the handshake.

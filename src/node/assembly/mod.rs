@@ -83,6 +83,7 @@ impl Node {
         let mut auth = auth::Auth::new(&recovered, markers);
         auth.entropy = environment.entropy;
         let saved_set = recovered.snapshot.as_ref().map(|(header, _)| header.command_set);
+        let saved_ancestry = recovered.snapshot.as_ref().map(|(header, _)| header.known_ancestry());
         let snapshot = recovered.snapshot.map(|(header, bytes)| snapshot_of(&header, bytes));
         let (repair_target, pending) = recovered.damage.unrepaired.unzip();
         let is_new_copy = recovered.lineage.is_copy() && recovered.hard_state.voted_for.is_none();
@@ -116,6 +117,8 @@ impl Node {
         replica.note_in_force(saved_set.unwrap_or_default());
         snapshots.note_log_bytes(replica.raft().log().total_bytes() as u64);
         let mut members = Members::new(identity, recovered.lineage, recovered.known_peers);
+        members.adopt_ancestry(&saved_ancestry.unwrap_or_default());
+        members.await_former(config, &mut replica, environment.former_members);
         if let Some(reason) = recovered.recovering {
             members.lost_disk(&mut replica, now, reason);
         }

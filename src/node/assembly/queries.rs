@@ -7,7 +7,7 @@ use raftkv_base::types::{ClientId, Instant, Lineage, ServerId};
 use raftkv_commands::TABLE;
 use raftkv_config::Settings;
 use raftkv_kv::machine::StateMachine;
-use raftkv_proto::hello::{Hello, HelloRefused};
+use raftkv_proto::hello::{Hello, PeerRefusal};
 use raftkv_raft::Raft;
 
 use super::backend::Backend;
@@ -215,8 +215,24 @@ impl Node {
         backend.members.hello_to(&backend.config, &backend.replica, peer)
     }
 
+    /// The ID and peer address of each member that the configuration omits, or `None` if this node
+    /// knows no membership. The driver notes them where they outlive the data directory.
+    pub fn unlisted_members(&self) -> Option<Vec<(ServerId, String)>> {
+        crate::membership::former::unlisted_members(&self.backend.config, &self.backend.replica)
+    }
+
+    /// Why this empty node does not bootstrap a cluster yet.
+    pub fn bootstrap_problem(&self) -> Option<String> {
+        self.backend.members.bootstrap_problem(&self.backend.replica)
+    }
+
+    /// Must precede [`Node::judge_hello`] for a handshake on a connection that this node has dialled.
+    pub fn note_answer(&mut self, now: Instant, hello: &Hello) {
+        self.backend.members.note_answer(&self.backend.replica, now, hello);
+    }
+
     /// Accepts or refuses a peer's handshake.
-    pub fn judge_hello(&mut self, now: Instant, hello: &Hello) -> Result<Verdict, HelloRefused> {
+    pub fn judge_hello(&mut self, now: Instant, hello: &Hello) -> Result<Verdict, PeerRefusal> {
         let backend = &mut self.backend;
         backend.health.check_soon();
         backend.members.judge_hello(

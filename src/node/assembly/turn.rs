@@ -41,7 +41,8 @@ impl Node {
             self.frontend.data.refuse_while_replaying(&mut self.backend, now, effects);
         }
         self.backend.replica.raft_mut().hand_over_contradicted(now);
-        self.backend.members.adopt_identity(self.backend.replica.machine().identity());
+        self.backend.members.adopt_ancestry(self.backend.replica.machine().ancestry());
+        self.backend.replica.lineage = self.backend.members.lineage();
         if let Some(in_force) = self.backend.replica.unsupported_command_set() {
             let known = self.backend.replica.known_command_set();
             effects.push(Effect::Outdated { in_force, known });
@@ -94,6 +95,7 @@ impl Node {
             &mut self.backend.replica,
             now,
         );
+        self.backend.replica.log_lineage(now);
         self.backend.record_required_password(now);
         self.backend.record_fence(now);
         if self.stopping.has_begun()

@@ -280,14 +280,15 @@ impl<'a> Cluster<'a> {
         let readmit = self.command(format!("RAFT ADD {id}"));
         if let Some(claimant) = member.report.as_ref().ok().and_then(|it| it.claimed_by) {
             let message = format!(
-                "node {id} is a cluster of its own, but node {claimant} of another cluster counts \
-                 it as a member"
+                "node {id} has started a cluster of its own, but node {claimant} of another cluster \
+                 counts it as a member"
             );
             let action = remedy![
                 "if it was meant to join, stop it, move its data directory away, and start it with \
                  --join, and if it was a member before, run ",
                 command(format!("RAFT ADD {id}")),
-                " on the other cluster; otherwise run ",
+                " on the other cluster, whose own status says what to do if it has no majority; \
+                 otherwise run ",
                 command(format!("RAFT REMOVE {id}")),
                 " there"
             ];

@@ -1,6 +1,7 @@
 //! Finds the problems that remain after a takeover, a restore or a move.
 
-use raftkv_base::types::Lineage;
+use raftkv_base::meeting::is_replaced;
+use raftkv_base::types::{Ancestry, Lineage};
 use raftkv_proto::unready::Unready;
 
 use super::Findings;
@@ -12,8 +13,8 @@ pub(super) fn run(cluster: &Cluster<'_>, found: &mut Findings) {
     let own = cluster.view.lineage.as_deref().unwrap_or("LINEAGE");
     if let Some(successor) = &cluster.view.fenced_for {
         let message = format!("this cluster is fenced in favour of lineage {successor}");
-        let lineages = Lineage::parse(successor).zip(Lineage::parse(own));
-        let cause = match lineages.is_some_and(|(other, own)| other.succeeds(own)) {
+        let [ours, theirs] = [own, successor].map(|it| Ancestry::new(Lineage::parse(it)));
+        let cause = match is_replaced(&ours, &theirs, Lineage::ZERO) {
             true => "that cluster has taken over from this one",
             false => "compare the two, because either may have the newer data",
         };

@@ -8,7 +8,7 @@ use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::testing::{Mark, reached};
 use raftkv_base::types::{Identity, Incarnation, Instant, Lineage, LogIndex, ServerId};
 use raftkv_config::Settings;
-use raftkv_proto::hello::{Hello, HelloRefused, Refusal, Role};
+use raftkv_proto::hello::{Hello, PeerRefusal, Refusal, Role};
 use raftkv_replica::{Notices, Replica};
 
 use super::Members;
@@ -51,6 +51,7 @@ impl Members {
             lineage: self.lineage_state.lineage,
             is_blank: replica.is_blank(),
             command_set: replica.known_command_set(),
+            introduction: self.rivals.is_introduced(peer).then(|| self.introduction(replica)),
         }
     }
 
@@ -62,7 +63,24 @@ impl Members {
         notices: &mut Notices,
         now: Instant,
         hello: &Hello,
-    ) -> Result<Verdict, HelloRefused> {
+    ) -> Result<Verdict, PeerRefusal> {
+        self.judge(config, replica, notices, now, hello).map_err(|refused| {
+            let is_wanted = (refused.code == Refusal::Lineage || hello.is_blank)
+                && refused.code != Refusal::Cluster
+                && hello.command_set.min(replica.known_command_set()).records_ancestry()
+                && !replica.is_blank();
+            PeerRefusal { introduction: is_wanted.then(|| self.introduction(replica)), ..refused }
+        })
+    }
+
+    fn judge(
+        &mut self,
+        config: &Settings,
+        replica: &mut Replica,
+        notices: &mut Notices,
+        now: Instant,
+        hello: &Hello,
+    ) -> Result<Verdict, PeerRefusal> {
         self.check_address(config, replica, notices, now, hello)?;
         let (peer, incarnation) = (hello.sender, hello.sender_incarnation);
         let membership = replica.raft().membership();
@@ -82,13 +100,13 @@ impl Members {
             if replica.raft().link(peer) == Some(known) {
                 text += "; or another server with the same ID is already connected";
             }
-            return Err(HelloRefused { code: Refusal::LostDisk, text });
+            return Err(PeerRefusal::new(Refusal::LostDisk, text));
         }
         let mut members = membership.members().iter();
         let taken = members.find(|other| other.incarnation == incarnation && other.id != peer);
         if let Some(other) = taken {
             let text = format!("data directory {incarnation} belongs to server {}", other.id);
-            return Err(HelloRefused { code: Refusal::Sender, text });
+            return Err(PeerRefusal::new(Refusal::Sender, text));
         }
         let cluster = self.cluster_of(config, hello.lineage, hello.is_blank);
         let identity =
@@ -106,7 +124,7 @@ impl Members {
                  {}: this is an old copy of it, and must be admitted again",
                 hello.boot
             );
-            return Err(HelloRefused { code: Refusal::OldCopy, text });
+            return Err(PeerRefusal::new(Refusal::OldCopy, text));
         }
         self.check_not_in_use(replica, now, hello, known)?;
         self.check_version(replica, notices, now, hello)?;
@@ -159,9 +177,9 @@ impl Members {
         notices: &mut Notices,
         now: Instant,
         hello: &Hello,
-    ) -> Result<(), HelloRefused> {
+    ) -> Result<(), PeerRefusal> {
         let own = self.identity;
-        let refused = |code: Refusal, text: String| Err(HelloRefused { code, text });
+        let refused = |code: Refusal, text: String| Err(PeerRefusal::new(code, text));
         if hello.role != Role::Peer {
             let text = "this is the peer port; clients must use the client port".to_owned();
             return refused(Refusal::Role, text);
@@ -171,6 +189,7 @@ impl Members {
             let text = format!("this is cluster '{name}', not '{}'", hello.cluster);
             return refused(Refusal::Cluster, text);
         }
+        self.note_former(replica, hello);
         self.check_lineage(config, replica, notices, now, hello)?;
         // A joining node does not know the ID of the node that it dialled.
         if hello.receiver != own.server && hello.receiver != ServerId::ZERO {
@@ -222,7 +241,7 @@ impl Members {
         now: Instant,
         hello: &Hello,
         known: Option<Identity>,
-    ) -> Result<(), HelloRefused> {
+    ) -> Result<(), PeerRefusal> {
         let (peer, incarnation) = (hello.sender, hello.sender_incarnation);
         let is_newer = known.is_some_and(|known| known.boot < hello.boot);
         if !is_newer || replica.raft().link(peer) != Some(incarnation) {
@@ -242,7 +261,7 @@ impl Members {
             "server {peer} is already connected with data directory {incarnation}: a copy of that \
              directory was started"
         );
-        Err(HelloRefused { code: Refusal::InUse, text })
+        Err(PeerRefusal::new(Refusal::InUse, text))
     }
 
     /// Whether this node wants a connection with `peer`.
@@ -288,7 +307,7 @@ impl Members {
         config: &Settings,
         replica: &Replica,
         peer: ServerId,
-    ) -> Result<(), HelloRefused> {
+    ) -> Result<(), PeerRefusal> {
         let concerned: Vec<ServerId> =
             self.peers(config, replica).iter().map(|known| known.id).collect();
         let raft = replica.raft();
@@ -309,7 +328,7 @@ impl Members {
         } else {
             return Ok(());
         };
-        Err(HelloRefused { code: Refusal::Sender, text })
+        Err(PeerRefusal::new(Refusal::Sender, text))
     }
 
     /// See [`Node::knows`](crate::Node::knows).
@@ -333,10 +352,14 @@ impl Members {
         notices: &mut Notices,
         now: Instant,
         peer: Option<ServerId>,
-        refused: &HelloRefused,
+        refused: &PeerRefusal,
     ) {
         if let Some(peer) = peer {
             self.admission.note_refusal(now, peer, refused.code);
+        }
+        if replica.is_blank() && refused.code != Refusal::Lineage && refused.introduction.is_some()
+        {
+            self.rivals.note_refusal(now, peer, refused);
         }
         match (refused.code, peer) {
             (Refusal::OldCopy, _) => {
@@ -358,7 +381,7 @@ impl Members {
                     self.log_refusal(replica, notices, peer, refused);
                 }
             }
-            (Refusal::Lineage, _) => self.note_mismatch(replica, notices, now, peer, &refused.text),
+            (Refusal::Lineage, _) => self.note_mismatch(replica, notices, now, peer, refused),
             // A probe for foreign clusters has found none.
             (_, None) if !replica.is_blank() => {}
             (Refusal::LostDisk | Refusal::Sender | Refusal::CommandSet, _) | (_, None) => {
@@ -374,7 +397,7 @@ impl Members {
         replica: &Replica,
         notices: &mut Notices,
         peer: Option<ServerId>,
-        refused: &HelloRefused,
+        refused: &PeerRefusal,
     ) {
         if std::mem::replace(&mut self.admission.has_logged_refusal, true) {
             return;

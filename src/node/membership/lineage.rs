@@ -7,12 +7,13 @@
 use std::collections::BTreeSet;
 
 use raftkv_base::limits;
-use raftkv_base::types::{ClusterId, Incarnation, Instant, Lineage, LogIndex, ServerId};
+use raftkv_base::meeting::Standing;
+use raftkv_base::types::{Ancestry, ClusterId, Instant, Lineage, ServerId};
 use raftkv_config::Settings;
-use raftkv_proto::hello::{Hello, HelloRefused, Refusal};
+use raftkv_proto::hello::{Hello, PeerRefusal, Refusal};
 use raftkv_replica::{CLUSTER_MISMATCH, Notices, Replica};
 
-use super::{Members, Standing};
+use super::{Members, rivals};
 
 /// Starts the text of a refusal between two nodes that both have no data.
 const BOTH_BLANK: &str = "neither server";
@@ -25,22 +26,24 @@ pub(crate) const STRAY: &str = "has formed a cluster of its own, probably becaus
 #[derive(Debug)]
 pub(crate) struct LineageState {
     pub(crate) lineage: Lineage,
+    /// Starts with that lineage, unless it is zero.
+    ancestry: Ancestry,
     /// The nodes of another lineage that have been logged.
     foreign_nodes: BTreeSet<ServerId>,
-    /// When a configured peer or a dialled node last turned out to belong to another cluster.
-    mismatch_seen: Option<Instant>,
-    /// The node of another cluster that has last dialled this one as its member, and when.
-    claimed: Option<(ServerId, Instant)>,
 }
 
 impl LineageState {
     /// Starts with the lineage stored in the data directory.
     pub(crate) fn new(lineage: Lineage) -> LineageState {
-        LineageState { lineage, foreign_nodes: BTreeSet::new(), mismatch_seen: None, claimed: None }
+        LineageState { lineage, ancestry: Ancestry::new([lineage]), foreign_nodes: BTreeSet::new() }
     }
 }
 
 impl Members {
+    pub(crate) fn ancestry(&self) -> &Ancestry {
+        &self.lineage_state.ancestry
+    }
+
     /// Checks that the sender's data and this node's can belong to one cluster.
     pub(super) fn check_lineage(
         &mut self,
@@ -49,91 +52,23 @@ impl Members {
         notices: &mut Notices,
         now: Instant,
         hello: &Hello,
-    ) -> Result<(), HelloRefused> {
-        if self.may_share_history(replica, hello) {
-            return Ok(());
+    ) -> Result<(), PeerRefusal> {
+        let (own, is_shared) = (self.lineage(), self.may_share_history(replica, hello));
+        let is_invitation = replica.is_blank() && !hello.is_blank && hello.lineage != own;
+        if is_invitation || !is_shared && !hello.is_blank {
+            self.note_stranger(config, replica, now, hello);
         }
-        let own = self.lineage_state.lineage;
+        match is_shared {
+            true if is_invitation => return self.check_invitation(notices, now, hello),
+            true => return Ok(()),
+            false => {}
+        }
         let text = lineage_text(hello, self.identity.server, own, self.rivals.own);
         if !hello.is_blank {
-            self.meet_rival(config, replica, now, hello);
-            // A lone node would otherwise accept writes until its own next probe.
-            if replica.raft().membership().members().len() == 1
-                && config.cluster.nodes.iter().any(|node| node.id == hello.sender)
-                && !self.prevails_over(Some(hello.lineage))
-            {
-                self.lineage_state.mismatch_seen = Some(now);
-            }
-            let mut notice = format!("{CLUSTER_MISMATCH}: refused a server: {text}");
-            // A cluster that does not serve names no receiver.
-            let is_claim = hello.receiver == self.identity.server
-                || hello.receiver == ServerId::ZERO
-                    && hello.receiver_incarnation != Incarnation::ZERO;
-            if is_claim && self.has_bootstrapped_alone(replica) {
-                self.lineage_state.claimed = Some((hello.sender, now));
-                notice += &format!("; if it was meant to join that cluster, this node {STRAY}");
-            }
+            let notice = format!("{CLUSTER_MISMATCH}: refused a server: {text}");
             self.log_mismatch(notices, hello.sender, notice);
         }
-        Err(HelloRefused { code: Refusal::Lineage, text })
-    }
-
-    /// Decides whether this cluster yields to that of a refused hello; see [`Rivals`](super::Rivals).
-    fn meet_rival(&mut self, config: &Settings, replica: &Replica, now: Instant, hello: &Hello) {
-        let (own, theirs) = (self.lineage_state.lineage, hello.lineage);
-        // A member that was only added, perhaps with a mistyped address, has no incarnation.
-        let is_in_members_place = hello.receiver_incarnation != Incarnation::ZERO;
-        // A takeover of a copy no longer names its origin, so it yields as a restored node does.
-        let is_lone = match own.is_copy() || own.is_successor() && !own.may_have_replaced(theirs) {
-            true => replica.raft().membership().members().len() == 1,
-            false => self.has_bootstrapped_alone(replica),
-        };
-        let has_taken_id = is_lone
-            && [self.identity.server, ServerId::ZERO].contains(&hello.receiver)
-            && hello.receiver_incarnation != self.identity.incarnation
-            && theirs != Lineage::ZERO;
-        let is_intruder =
-            is_in_members_place && (has_taken_id || own.is_copy_of(theirs, &config.cluster.name));
-        let is_serving = (own.is_restored() || is_intruder) && self.rivals.note_hello(now, hello);
-        let is_replaced = theirs.succeeds(own) && replica.member(hello.sender).is_some();
-        if is_replaced || is_intruder && is_serving {
-            self.rivals.yield_to(theirs);
-        }
-    }
-
-    /// Whether another cluster at a configured address is no reason for this one to stop. A successor's
-    /// file still lists the lost nodes, so it stops only for another takeover of the same cluster.
-    fn prevails_over(&self, other: Option<Lineage>) -> bool {
-        let own = self.lineage_state.lineage;
-        let is_sibling = other.is_some_and(|it| own.shares_line_with(it) && !own.succeeds(it));
-        other.is_some_and(|it| self.rivals.is_fenced(it)) || own.is_successor() && !is_sibling
-    }
-
-    /// A cluster that has shrunk to one node does not count: its old members may still dial it.
-    fn has_bootstrapped_alone(&self, replica: &Replica) -> bool {
-        matches!(replica.raft().membership().members(), [only] if only.id == replica.id())
-            && replica.raft().membership_index() == LogIndex(1)
-            && !self.lineage_state.lineage.is_restored()
-    }
-
-    /// The node of another cluster that counts this one as its member, although this one has
-    /// bootstrapped a cluster alone. That happens if a new node is started without `join`.
-    pub(crate) fn claimed_by(&self, replica: &Replica, now: Instant) -> Option<ServerId> {
-        let (claimant, at) = self.lineage_state.claimed?;
-        (now.since(at) < limits::STRAY_LAPSE && self.has_bootstrapped_alone(replica))
-            .then_some(claimant)
-    }
-
-    /// Whether this node must not serve, because it was meant to join another cluster. One that has
-    /// ever taken a write may be a real cluster whose address was mistyped, so `RAFT ADD` cannot stop it.
-    pub(crate) fn is_claimed_and_unused(&self, replica: &Replica, now: Instant) -> bool {
-        // After a restart, the store shows all earlier writes once an entry of this term is
-        // applied.
-        let raft = replica.raft();
-        self.claimed_by(replica, now).is_some()
-            && raft.is_leader()
-            && raft.log().term_at(replica.last_applied()) == Some(raft.current_term())
-            && !replica.machine().is_used()
+        Err(PeerRefusal::new(Refusal::Lineage, text))
     }
 
     fn may_share_history(&self, replica: &Replica, hello: &Hello) -> bool {
@@ -171,10 +106,16 @@ impl Members {
         }
     }
 
-    /// Adopts the identity that the log or a snapshot gives a bootstrapped cluster.
-    pub(crate) fn adopt_identity(&mut self, identity: Lineage) {
-        if identity.is_bootstrapped() && !self.lineage_state.lineage.is_restored() {
-            self.lineage_state.lineage = identity;
+    /// Adopts the ancestry that the log or a snapshot records, and with it the identity of a
+    /// bootstrapped cluster.
+    #[inline]
+    pub(crate) fn adopt_ancestry(&mut self, recorded: &Ancestry) {
+        let state = &mut self.lineage_state;
+        if recorded.own().is_bootstrapped() && !state.lineage.is_restored() {
+            state.lineage = recorded.own();
+        }
+        if state.ancestry != *recorded && recorded.own() != Lineage::ZERO {
+            state.ancestry = recorded.of_descendant(state.lineage);
         }
     }
 
@@ -185,20 +126,15 @@ impl Members {
         notices: &mut Notices,
         now: Instant,
         peer: Option<ServerId>,
-        text: &str,
+        refused: &PeerRefusal,
     ) {
+        let text = &refused.text;
         // After a restore, empty nodes adopt the new lineage one by one and refuse each other until
         // both have. The text decides: this node may have received data since it sent its hello.
         if text.starts_with(BOTH_BLANK) {
             return;
         }
-        match self.rivals.note_refusal(now, peer, text) {
-            Some(other) if other.succeeds(self.lineage()) && peer.is_some() => {
-                self.rivals.yield_to(other)
-            }
-            other if self.prevails_over(other) => {}
-            _ => self.lineage_state.mismatch_seen = Some(now),
-        }
+        self.rivals.note_refusal(now, peer, refused);
         let mut notice = format!("{CLUSTER_MISMATCH}: refused by a peer: {text}");
         if let Some(new) = peer.and_then(|id| replica.member(id)).filter(|it| !it.has_incarnation())
         {
@@ -207,35 +143,9 @@ impl Members {
         self.log_mismatch(notices, peer.unwrap_or(ServerId::ZERO), notice);
     }
 
-    /// Whether configured peers belong to another cluster, and this node is not with the majority
-    /// of them. One foreign node at a dead member's address leaves the other members healthy.
-    pub(crate) fn is_among_foreign_peers(
-        &self,
-        config: &Settings,
-        replica: &Replica,
-        now: Instant,
-    ) -> bool {
-        if self.lineage_state.mismatch_seen.is_none_or(|at| now.since(at) >= limits::STRAY_LAPSE) {
-            return false;
-        }
-        let is_ours = |id: ServerId| id == replica.id() || replica.raft().has_link(id);
-        let (nodes, membership) = (&config.cluster.nodes, replica.raft().membership());
-        let has_majority = 2 * nodes.iter().filter(|node| is_ours(node.id)).count() > nodes.len();
-        // The file may list members that have since been removed. A restored node, or one that has
-        // always been alone, has become a cluster of one without their consent. The latter keeps
-        // serving if it has taken a write, so that a new node with a wrong file cannot stop it.
-        let is_unused = self.has_bootstrapped_alone(replica) && !replica.machine().is_used();
-        let is_consented = match membership.voters().count() {
-            0 => false,
-            1 => !self.lineage_state.lineage.is_restored() && !is_unused,
-            _ => true,
-        };
-        !(has_majority || is_consented && membership.is_quorum(is_ours))
-    }
-
     /// The addresses to dial without knowing their node IDs. A joining node asks there for
-    /// admission. A node that is its cluster's only member checks there whether its configured
-    /// peers run another.
+    /// admission, and a bootstrapping one whether former members have data. A node that is its
+    /// cluster's only member checks there whether its configured peers run another.
     pub(crate) fn addresses_to_probe(&self, config: &Settings, replica: &Replica) -> Vec<String> {
         match replica.raft().membership().members() {
             // Its predecessor's nodes must neither serve nor, if they are empty, bootstrap.
@@ -247,6 +157,12 @@ impl Members {
                 .filter(|node| node.id != only.id)
                 .map(|node| node.peer.clone())
                 .collect(),
+            [] if !config.join.is_empty() && self.is_invited() => {
+                let listed = config.cluster.nodes.iter().filter(|node| node.id != replica.id());
+                let listed = listed.map(|node| &node.peer).filter(|it| !config.join.contains(it));
+                config.join.iter().chain(listed).cloned().collect()
+            }
+            [] if config.join.is_empty() => self.former.addresses(),
             _ => self.asks_to_join(config, replica).to_vec(),
         }
     }
@@ -302,6 +218,7 @@ impl Members {
 
     pub(crate) fn set_lineage(&mut self, cluster: ClusterId, lineage: Lineage) {
         (self.identity.cluster, self.lineage_state.lineage) = (cluster, lineage);
+        self.lineage_state.ancestry = Ancestry::new([lineage]);
         self.known_peers.values_mut().for_each(|peer| peer.cluster = cluster);
     }
 }
@@ -334,6 +251,6 @@ fn lineage_text(hello: &Hello, own: ServerId, lineage: Lineage, standing: Standi
          join the other",
         theirs.0, lineage.0
     );
-    let suffix = standing.suffix(lineage);
+    let suffix = rivals::suffix(lineage, standing);
     format!("{text:.0$}{suffix}", limits::REFUSAL_BYTES - suffix.len())
 }

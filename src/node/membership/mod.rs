@@ -3,8 +3,10 @@
 mod admin;
 mod admission;
 mod dry_run;
+pub(crate) mod former;
 mod handshake;
 mod lineage;
+mod meetings;
 pub mod placement;
 mod rivals;
 mod versions;
@@ -15,16 +17,17 @@ use std::time::Duration;
 use admin::Requested;
 use admission::Admission;
 pub(crate) use dry_run::loopback_warnings;
+use former::FormerMembers;
 pub use handshake::Verdict;
 use lineage::LineageState;
 pub(super) use lineage::STRAY;
+use meetings::Meetings;
 use raftkv_base::limits;
 use raftkv_base::types::{Identity, Instant, Lineage, ServerId};
 use raftkv_config::Settings;
 use raftkv_proto::message::{Envelope, Message, Packet};
 use raftkv_replica::{Queue, Replica, queue};
 use rivals::Rivals;
-pub(super) use rivals::Standing;
 use versions::Versions;
 
 use super::clients::Clients;
@@ -35,6 +38,8 @@ pub(crate) struct Members {
     identity: Identity,
     lineage_state: LineageState,
     pub(crate) rivals: Rivals,
+    pub(crate) meetings: Meetings,
+    former: FormerMembers,
     /// The newest process of every peer that this data directory has met.
     known_peers: BTreeMap<ServerId, Identity>,
     admission: Admission,
@@ -51,6 +56,8 @@ impl Members {
             identity,
             lineage_state: LineageState::new(lineage),
             rivals: Rivals::default(),
+            meetings: Meetings::default(),
+            former: FormerMembers::default(),
             known_peers: known_peers.into_iter().map(|peer| (peer.server, peer)).collect(),
             admission: Admission::default(),
             versions: Versions::default(),

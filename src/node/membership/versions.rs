@@ -23,7 +23,7 @@ use raftkv_base::types::{Boot, CommandSet, Incarnation, Instant, LogIndex, Serve
 use raftkv_commands::versions;
 use raftkv_config::Settings;
 use raftkv_proto::entry::EntryKind;
-use raftkv_proto::hello::{Hello, HelloRefused, Refusal};
+use raftkv_proto::hello::{Hello, PeerRefusal, Refusal};
 use raftkv_raft::membership::Member;
 use raftkv_replica::{Notices, Replica};
 
@@ -221,7 +221,7 @@ impl Members {
         notices: &mut Notices,
         now: Instant,
         Hello { sender, command_set: newest, .. }: &Hello,
-    ) -> Result<(), HelloRefused> {
+    ) -> Result<(), PeerRefusal> {
         let in_force = replica.machine().command_set();
         let this = env!("CARGO_PKG_VERSION");
         let text = if !newest.is_served() {
@@ -248,6 +248,6 @@ impl Members {
         } else {
             return Ok(());
         };
-        Err(HelloRefused { code: Refusal::CommandSet, text })
+        Err(PeerRefusal::new(Refusal::CommandSet, text))
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftkv_base::types::{Lineage, ServerId};
 use raftkv_driver as driver;
 use raftkv_node::{Input, Verdict};
-use raftkv_proto::hello::{Hello, HelloRefused};
+use raftkv_proto::hello::{Hello, PeerRefusal};
 
 use super::{Cluster, Connection};
 use crate::faults::corruption::Damage;
@@ -127,7 +127,7 @@ impl Cluster {
     }
 
     /// Presents a hello to a running server, as if from a connection that then stays silent.
-    pub fn greet(&mut self, id: ServerId, hello: &Hello) -> Result<Verdict, HelloRefused> {
+    pub fn greet(&mut self, id: ServerId, hello: &Hello) -> Result<Verdict, PeerRefusal> {
         let server = self.world.servers.get_mut(&id).expect("a known server");
         let now = server.clock.local(self.world.now);
         let Process { node, storage, .. } = server.process.as_mut().expect("a running server");

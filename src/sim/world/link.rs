@@ -15,7 +15,7 @@ use raftkv_driver::ledger::{Account, Ledger};
 use raftkv_driver::peers::{PeerDecoder, PeerEvent, PeerProtocolError};
 use raftkv_node::{Node, Requests};
 use raftkv_proto::frame::{FrameKind, PREFACE, encode_frame};
-use raftkv_proto::hello::{Hello, HelloRefused};
+use raftkv_proto::hello::{Hello, PeerRefusal};
 use raftkv_proto::message::Packet;
 use raftkv_proto::peer_message;
 use raftkv_proto::reply::{Protocol, Reply};
@@ -89,7 +89,7 @@ impl PeerLink {
         encode_frame(FrameKind::Hello, 0, &mut self.out, |out| hello.encode(out));
     }
 
-    pub(crate) fn send_refusal(&mut self, refused: &HelloRefused) {
+    pub(crate) fn send_refusal(&mut self, refused: &PeerRefusal) {
         if !self.dialled {
             self.out.extend_from_slice(&PREFACE);
         }

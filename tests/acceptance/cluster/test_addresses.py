@@ -183,6 +183,25 @@ def test_readdress_keeps_the_writes_that_one_node_lacks(new_cluster, missing):
     assert (lineage(behind), behind.call("GET", "n")) == (after, b"20")
 
 
+def test_clone_never_repeats_a_revision_of_its_origin(new_cluster):
+    origin = new_cluster(3).start()
+    for _ in range(2):
+        origin.nodes[0].call("SET", "config", "old")
+        origin.kill()
+        copy = clone(origin, new_cluster)
+        origin.start().nodes[0].call("SET", "config", "new")
+        _, revision = origin.nodes[0].call("GETREV", "config")
+        token = origin.nodes[0].call("ACQUIRE", "lock", "holder", 1, "PX", 600_000)
+        for node in copy.nodes:
+            raftkvd(node, "readdress")
+        node = copy.start().nodes[0]
+        assert node.call("ACQUIRE", "lock", "holder", 1, "PX", 1) > token
+        # A live copy that moves here must read the keys again.
+        assert error_of(node, "KWATCH", "config", "FROM", revision).startswith("COMPACTED")
+        origin.kill()
+        origin = copy
+
+
 def test_readdress_needs_a_stopped_node_and_a_majority_of_the_voters(new_cluster):
     old = new_cluster(3).start()
     assert "in use" in raftkvd(old.nodes[0], "readdress", code=1)

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import subprocess
 import time
 import tomllib
 
@@ -16,11 +17,12 @@ from lineages import (
     isolated,
     join,
     lineage,
+    lose_machine,
     raftkvd,
     restart,
     wait_refusing,
 )
-from verdicts import eventually, stable_notes, status
+from verdicts import eventually, poll, stable_notes, status
 
 
 def grow(cluster):
@@ -52,7 +54,7 @@ def follow_advice(node, advice):
 
 def replace_disk(node):
     node.kill()
-    shutil.rmtree(node.data)
+    lose_machine(node)
     node.log.unlink()
     node.start()
 
@@ -142,3 +144,66 @@ def test_founder_that_has_lost_its_file_too_is_fenced(new_cluster):
     cluster.kill()
     founder.start()
     assert_never_serves([founder], FENCED)
+
+
+def grow_past_the_files(new_cluster, initial):
+    """Add two nodes that the files of the initial members omit, write a key, and stop all nodes."""
+    cluster = new_cluster(initial + 2, DEFAULT_ELECTIONS)
+    founders, added = cluster.nodes[:initial], cluster.nodes[initial:]
+    for node in founders:
+        node.members = founders
+        node.start()
+    wait_for("a write", lambda: founders[0].call("SET", "lock", "holder"))
+    if initial == 1:
+        founders[0].allow_growth(*added)
+    for node in added:
+        join(node, founders[0])
+    wait_for("all to vote", lambda: all(len(it.voters()) == initial + 2 for it in cluster.nodes))
+    cluster.kill()
+    # A single node had `--join` only on its command line.
+    founders[0].settings["join"] = None
+    return founders, added
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("initial", [1, 3])
+@pytest.mark.parametrize("way_out", ["override", "wipe all"])
+def test_initial_members_do_not_bootstrap_without_the_later_ones(new_cluster, initial, way_out):
+    founders, added = grow_past_the_files(new_cluster, initial)
+    for node in founders:
+        shutil.rmtree(node.data)
+        node.start()
+    assert_never_serves(founders, "LOADING", 2 * BOOTSTRAP_S)
+    if way_out == "override":
+        for node in founders:
+            advice = error_of(node, "RAFT", "HEALTH")
+            assert all(it.peer_address in advice for it in added)
+            subprocess.check_call(advice.split("`")[1], shell=True)
+    else:
+        for node in added:
+            shutil.rmtree(node.data)
+        restart(added)
+    restart(founders)
+    assert wait_for("a new cluster", lambda: founders[0].call("SET", "lock", "other", "NX")) == "OK"
+    wait_for("the notes to go", lambda: not list(founders[0].log.parent.glob(".raftkv-members-*")))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_used", [False, True])
+def test_cluster_on_the_machines_of_a_majority_is_reported(new_cluster, is_used):
+    founders, added = grow_past_the_files(new_cluster, 3)
+    for node in founders:
+        lose_machine(node)
+        node.start()
+    for node in founders:
+        node.wait_healthy()
+    if is_used:
+        founders[0].call("SET", "lock", "other")
+    restart(added)
+    poll("the finding", lambda: "--join" in str(status(founders)["problems"]))
+    assert status(founders)["verdict"] != "healthy"
+    if is_used:
+        assert [it.call("GET", "lock") for it in founders] == [b"other"] * 3
+    else:
+        wait_for("refusals", lambda: all("another cluster" in error_of(it, "GET", "k") for it in founders))
+        assert_never_serves(founders, "another cluster")

@@ -260,6 +260,7 @@ def test_wiped_cluster_does_not_take_old_ids_for_its_own(new_cluster, size):
     cluster.start()
     first = node.pipeline(*create * 20)[3][1]
 
+    assert revision < first < 10**14
     assert error_of(node, "LEASE", "KEEPALIVE", lease).startswith("NOLEASE")
     assert error_of(node, "SESSION", "DO", session, 1, 1, "INCR", "n").startswith("INDOUBT")
     assert error_of(node, "KWATCH", "k", "FROM", revision)

@@ -26,6 +26,7 @@ from lineages import (
     fenced_for,
     join,
     lineage,
+    lose_machine,
     raftkvd,
     restart,
     stale_read,
@@ -205,15 +206,36 @@ def test_second_takeover_succeeds_the_first_cluster_too(new_cluster):
     assert_never_serves(regions.home, f"{FENCED} in favour of lineage {third}")
 
 
+@pytest.mark.parametrize("restores", [1, 2])
+def test_restored_successor_still_replaces_the_first_cluster(new_cluster, restores):
+    regions = Regions(new_cluster, 3)
+    learner, backup = regions.learner, regions.cluster.root / "backup.rkv"
+    regions.lose_home()
+    learner.members, learner.settings["join"] = [learner], None
+    for _ in range(restores):
+        backup.unlink(missing_ok=True)
+        learner.back_up(backup)
+        learner.stop()
+        shutil.rmtree(learner.data)
+        learner.restore(backup)
+        learner.start()
+        learner.wait_healthy()
+    regions.start_home()
+    assert_never_serves(regions.home, f"{FENCED} in favour of lineage {lineage(learner)}")
+    assert learner.call("GET", "region") == b"away"
+    proxy = Proxy(regions.cluster, *SHORT_TIMEOUT).start()
+    assert wait_for("the proxy", lambda: proxy.call("GET", "region")) == b"away"
+
+
 def test_successor_keeps_serving_when_the_old_region_returns_empty(new_cluster):
-    """The successor's file still lists the old voters, which bootstrap a cluster of their own."""
+    """The successor's file still lists the old voters, which may bootstrap a cluster of their own."""
     regions = Regions(new_cluster, 3)
     learner = regions.learner
     proxy = Proxy(regions.cluster, *SHORT_TIMEOUT).start()
     regions.lose_home()
     wait_for("the proxy to follow", lambda: proxy.call("GET", "region") == b"away")
     for node in regions.home:
-        shutil.rmtree(node.data)
+        lose_machine(node)
     regions.start_home()
     deadline = time.monotonic() + 3 * BOOTSTRAP_S
     while time.monotonic() < deadline:

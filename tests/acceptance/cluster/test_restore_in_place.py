@@ -3,7 +3,7 @@
 import shutil
 
 import pytest
-from harness import wait_for
+from harness import Node, wait_for, wait_for_log
 from lineages import (
     BOOTSTRAP_S,
     FENCED,
@@ -77,3 +77,27 @@ def test_minority_of_the_origin_does_not_fence_a_restore(new_cluster, node, orig
     assert_never_serves([forgotten], duration_s=2 * BOOTSTRAP_S)
     assert [it.call("INCR", "n") for it in restored] == [1, 2]
     assert FENCED not in error_of(forgotten, "RAFT", "HEALTH")
+
+
+@pytest.mark.parametrize("production_runs", [True, False])
+def test_empty_node_does_not_join_a_rehearsal_that_lists_it(new_cluster, production_runs):
+    """The rehearsal has the first node's file, with only that node's addresses and directory changed."""
+    production = new_cluster(3, {"cluster.readmit": "auto"}).start()
+    first, second, third = production.nodes
+    first.back_up(production.root / "backup.rkv")
+    first.call("SET", "owner", "production")
+    rehearsal = Node(new_cluster(0), 1)
+    rehearsal.members = [rehearsal, second, third]
+    rehearsal.restore(production.root / "backup.rkv", "--take-members-from", "file")
+    for node in [third] if production_runs else production.nodes:
+        node.kill()
+    rehearsal.start()
+    wait_leading(rehearsal)
+    shutil.rmtree(third.data)
+    third.start()
+    if not production_runs:
+        wait_for_log(third.log, f"has not found lineage {lineage(rehearsal)}")
+        restart([first, second])
+    third.wait_healthy()
+    assert third.call("GET", "owner") == b"production"
+    assert_never_serves([rehearsal])

@@ -19,6 +19,7 @@ from lineages import (
     Regions,
     assert_never_serves,
     copy_directory,
+    join,
     stale_read,
     take_over,
     wait_refusing,
@@ -96,6 +97,39 @@ def test_proxy_never_prefers_a_rehearsal_to_production(new_cluster, takes_over):
     assert "restart the proxy" in proxy.log.read_text()
     production.start()
     wait_for_region(proxy, b"production")
+
+
+@pytest.mark.parametrize("takes_over", [False, True])
+def test_new_proxy_and_running_client_wait_for_production(new_cluster, cleanup, takes_over):
+    production = new_cluster(3).start()
+    rehearsal = rehearse(production, new_cluster, takes_over)
+    endpoints = ",".join(it.address for it in [*production.nodes, rehearsal])
+    command = [BIN / "rkv-cli", "-c", endpoints, "--timeout", "2"]
+    client = cleanup.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, stderr=STDOUT, bufsize=0))
+    cleanup.callback(client.kill)
+    client.stdin.write(b"GET region\n")
+    assert b"production" in client.stdout.readline()
+
+    production.kill()
+    proxy = Proxy(production, *TIMEOUT, seeds=[rehearsal, *production.nodes]).start(wait=False)
+    assert b"another cluster" in client.communicate(b"SET region client\n", timeout=TIMEOUT_S)[0]
+    assert_has_no_node(proxy)
+    assert rehearsal.call("GET", "region") == b"rehearsal"
+    production.start()
+    wait_for_region(proxy, b"production")
+
+
+def test_new_proxy_follows_the_takeover_of_a_restored_cluster(regions):
+    (voter,), learner = regions.home, regions.learner
+    voter.back_up(regions.cluster.root / "backup.rkv")
+    regions.cluster.kill()
+    shutil.rmtree(voter.data)
+    voter.restore(regions.cluster.root / "backup.rkv")
+    voter.start()
+    voter.wait_healthy()
+    join(learner, voter, "LEARNER")
+    regions.lose_home()
+    wait_for_region(Proxy(regions.cluster, *TIMEOUT).start(), b"away")
 
 
 def test_proxy_follows_a_restore_at_the_addresses_of_the_voters(regions):

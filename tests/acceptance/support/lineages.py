@@ -82,6 +82,13 @@ def data_files(node):
     return re.search(r"lineage\W+([0-9a-f]{16})", contents)[1], sums
 
 
+def lose_machine(node):
+    """Delete the stopped node's data, and the note of its cluster's members beside its file."""
+    shutil.rmtree(node.data)
+    for note in node.log.parent.glob(f".raftkv-members-{node.id}-*"):
+        note.unlink()
+
+
 def restart(nodes):
     for node in nodes:
         node.kill()

@@ -39,6 +39,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
         lineage: Lineage(9),
         is_blank: true,
         command_set: CommandSet(3),
+        introduction: None,
     };
     let hello = |out: &mut Vec<u8>| {
         encode_frame(FrameKind::Hello, 0, out, |out| Hello::client().encode(out));

@@ -107,6 +107,7 @@ fn header(clock: u64) -> SnapshotHeader {
         admitted: LogIndex(1),
     };
     SnapshotHeader {
+        ancestry: Default::default(),
         cluster: ClusterId::from_name("main"),
         id: SnapshotId { index: LogIndex(1234), term: Term(5) },
         membership_index: LogIndex(3),

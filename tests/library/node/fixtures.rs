@@ -6,7 +6,7 @@ use raftkv_base::types::{
 };
 use raftkv_node::{Effect, Input, Node};
 use raftkv_proto::entry::{Entry, EntryKind, HardState, Recovered};
-use raftkv_proto::hello::HelloRefused;
+use raftkv_proto::hello::PeerRefusal;
 use raftkv_raft::membership::{Member, Membership};
 
 pub fn incarnation(id: u64) -> Incarnation {
@@ -74,7 +74,7 @@ pub fn warnings(node: &mut Node, now: Instant) -> Vec<String> {
 }
 
 /// Tells the node that `peer` has refused its handshake.
-pub fn refuse(node: &mut Node, now: Instant, peer: ServerId, refused: &HelloRefused) {
+pub fn refuse(node: &mut Node, now: Instant, peer: ServerId, refused: &PeerRefusal) {
     let input = Input::HelloRefused { peer: Some(peer), refused: refused.clone() };
     node.handle(now, input, &mut Vec::new());
 }

@@ -53,7 +53,10 @@ fn empty_node_adopts_the_lineage_of_the_cluster_that_admits_it() {
     // 1. The member accepts the empty node, whichever sends its hello first.
     let verdict = member_one.judge_hello(NOW, &blank.hello_to(ServerId(1))).unwrap();
     assert_eq!(verdict.adopt, None);
-    // 2. The empty node adopts the member's lineage.
+    // 2. The empty node adopts the member's lineage once it has found it at a configured address.
+    let refused = blank.judge_hello(NOW, &member_one.hello_to(ServerId(2))).unwrap_err();
+    assert!(refused.text.contains("--join"), "{refused:?}");
+    blank.note_answer(NOW, &member_one.hello_to(ServerId(2)));
     let verdict = blank.judge_hello(NOW, &member_one.hello_to(ServerId(2))).unwrap();
     assert_eq!(verdict.adopt, Some(NEW));
     let recorded = verdict.record.unwrap();
@@ -104,7 +107,8 @@ fn nodes_with_data_of_different_lineages_refuse_each_other() {
     refuse(&mut new, NOW, ServerId(2), &refused_by_old);
     assert_eq!(warnings(&mut new, NOW).len(), 1);
     refuse(&mut old, NOW, ServerId(1), &refused_by_new);
-    assert_eq!(warnings(&mut old, NOW).len(), 1);
+    let logged = warnings(&mut old, NOW);
+    assert_eq!(logged.len(), 1, "{logged:?}");
     // 3. A message from the old lineage is ignored even if it gets through.
     let envelope = Envelope {
         cluster: ClusterId::from_name("main"),

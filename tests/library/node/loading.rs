@@ -53,6 +53,7 @@ fn snapshot(
     keys: &[&[u8]],
 ) -> (SnapshotHeader, Vec<u8>) {
     let header = SnapshotHeader {
+        ancestry: Default::default(),
         cluster: CLUSTER,
         id,
         membership_index: LogIndex(1),

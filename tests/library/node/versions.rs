@@ -196,6 +196,7 @@ fn outdated_build_stops_before_it_loads_a_snapshot_of_a_newer_command_set() {
     let (cluster, newer) =
         (ClusterId::from_name(&config.cluster.name), CommandSet(CommandSet::NEWEST.0 + 1));
     let header = SnapshotHeader {
+        ancestry: Default::default(),
         cluster,
         id: SnapshotId { index: LogIndex(9), term: Term(1) },
         membership_index: LogIndex(1),

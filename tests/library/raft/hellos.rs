@@ -14,7 +14,7 @@ use raftkv_base::types::{
 use raftkv_config::{Overrides, Settings};
 use raftkv_node::{Effect, Input, Node, Role};
 use raftkv_proto::entry::{HardState, Recovered};
-use raftkv_proto::hello::{Hello, HelloRefused, Refusal};
+use raftkv_proto::hello::{Hello, PeerRefusal, Refusal};
 use raftkv_proto::message::{AppendEntries, Envelope, Message, Packet};
 use raftkv_sim::script::Kind;
 
@@ -248,7 +248,7 @@ fn catching_up_learner_ignores_refusal_from_an_outdated_member() {
     let greeting = expects(&node, 5);
     let refused = node.judge_hello(now, &greeting).unwrap_err();
     assert_eq!(refused.code, Refusal::ReceiverIncarnation);
-    let refused = HelloRefused { code: Refusal::LostDisk, text: "another".to_owned() };
+    let refused = PeerRefusal::new(Refusal::LostDisk, "another".to_owned());
     refuse(&mut node, now, server(2), &refused);
     assert_eq!(node.status().role, Role::Follower, "it has been readmitted");
     // 3. A peer with a newer membership is believed.
@@ -306,7 +306,7 @@ fn recovering_node_does_not_treat_peer_silence_as_exit() {
     let (peer, incarnation) = (original.sender, original.sender_incarnation);
     node.judge_hello(now, &original).unwrap();
     node.handle(now, Input::PeerUp { peer, incarnation }, &mut Vec::new());
-    let refused = HelloRefused { code: Refusal::LostDisk, text: "another".to_owned() };
+    let refused = PeerRefusal::new(Refusal::LostDisk, "another".to_owned());
     refuse(&mut node, now, server(3), &refused);
     assert_eq!(node.status().role, Role::Recovering);
     // 2. A copy of the peer connects. The original is silent only because it is sent no requests.

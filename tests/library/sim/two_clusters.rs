@@ -176,9 +176,10 @@ fn at_most_one_cluster_acknowledges_after_they_have_met_until_the_fence_is_lifte
             pair.run_for(1000);
             pair.acknowledged();
             pair.run_for(1000);
+            let counts = pair.acknowledged();
             assert!(
-                pair.acknowledged().iter().all(|count| *count > 15),
-                "{mistake:?} {seed}: the fence is back"
+                counts.iter().all(|it| *it > 15),
+                "{mistake:?} {seed}: the fence is back: {counts:?}"
             );
         }
     }

@@ -203,6 +203,7 @@ fn invalid_peer_connections_are_closed_counted_and_harmless() {
         lineage: Lineage::ZERO,
         is_blank: false,
         command_set: CommandSet::PREVIOUS,
+        introduction: None,
     };
     let framed = |kind: FrameKind, payload: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = PREFACE.to_vec();

@@ -5,7 +5,7 @@
 //! therefore acknowledge a later write or answer a later linearizable read, however far it lags.
 //!
 //! The store does not know its cluster's lineage, so the receiving node checks that argument, and
-//! then logs `STORE_FENCE`. A cluster also fences itself; see `node/membership/rivals.rs`. During
+//! then logs `STORE_FENCE`. A cluster also fences itself; see `base/meeting.rs`. During
 //! a held upgrade, that fence is only in memory. A fenced cluster accepts no new member.
 
 use raftkv_base::types::Lineage;

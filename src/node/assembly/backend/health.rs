@@ -7,6 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use raftkv_base::limits;
+use raftkv_base::meeting::Standing;
 use raftkv_base::types::{Instant, LogEnd, LogIndex, ServerId};
 use raftkv_kv::commands::server::fence;
 use raftkv_kv::panic_site::Site;
@@ -16,7 +17,7 @@ use raftkv_replica::CLUSTER_MISMATCH;
 
 use super::{Backend, notes};
 use crate::effect::Effect;
-use crate::membership::{STRAY, Standing};
+use crate::membership::STRAY;
 use crate::status::Role;
 
 /// Why a node cannot serve.
@@ -28,7 +29,7 @@ pub(crate) enum Impairment {
     /// Its files have been deleted since it started.
     FilesLost,
     ForeignPeers,
-    /// It has bootstrapped alone and has no data, and another cluster has added it.
+    /// Its cluster has bootstrapped and has no data, and another cluster counts it as a member.
     Claimed,
     /// It does not apply the entry with this index, which has made it panic.
     Halted(LogIndex),
@@ -147,10 +148,10 @@ impl Backend {
         if let Some(index) = self.replica.halt_cause().and_then(Site::applied_index) {
             return Some(Impairment::Halted(LogIndex(index)));
         }
-        if self.members.is_among_foreign_peers(&self.config, &self.replica, now) {
+        if self.members.meetings.has_foreign_peers {
             return Some(Impairment::ForeignPeers);
         }
-        if self.members.is_claimed_and_unused(&self.replica, now) && !self.snapshots.is_loading() {
+        if self.members.meetings.is_claimed {
             return Some(Impairment::Claimed);
         }
         if let Some(repairing) = self.repairing() {
@@ -207,6 +208,7 @@ impl Backend {
         let was_paused = now.since(checked_at) > self.stall_limit() && !self.replay.is_behind();
         self.health.next_check = now.after(self.config.raft.heartbeat / 2);
         self.members.rivals.overrule(self.replica.outline().unfenced_from());
+        self.members.review_meetings(&self.config, &self.replica, &mut self.notices, now);
         self.members.review_address(&self.config, &mut self.replica, &mut self.notices, now);
         if self.replica.raft().leader().is_some() {
             self.replica.raft_mut().await_members(Instant::ZERO);
@@ -328,7 +330,7 @@ impl Backend {
             }
             (None, _) => Standing::Unavailable,
         };
-        if let Some(rival) = self.members.rivals.review(now, standing) {
+        if let Some(rival) = self.members.rivals.review(self.members.lineage(), standing) {
             self.notices.push(format!(
                 "{CLUSTER_MISMATCH}: lineage {} runs beside this cluster, which has lineage \
                  {}; stop or fence one of them, as `rkv-cli status` explains",

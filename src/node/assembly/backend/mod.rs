@@ -265,7 +265,7 @@ impl Backend {
                 refused_after: self.replica.panics().refusals().collect(),
                 refused: self.replica.panics().describe_refusal(),
                 postponed_after: self.replica.panics().postponements().collect(),
-                claimed_by: self.members.claimed_by(&self.replica, now),
+                claimed_by: self.members.meetings.claimed_by,
                 rival: self.members.rivals.current(),
                 fenced_for: self.fenced_for(),
             },

@@ -174,7 +174,7 @@ impl Backend {
         const RESTORE: &str = "this node was prepared for a restore, and waits for the node that \
                                has the restored data";
         let awaits_restore = self.config.awaits_restore && self.replica.is_blank();
-        self.replica.raft().bootstrap_problem().or(awaits_restore.then(|| RESTORE.to_owned()))
+        self.members.bootstrap_problem(&self.replica).or(awaits_restore.then(|| RESTORE.to_owned()))
     }
 }
 

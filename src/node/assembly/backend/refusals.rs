@@ -59,6 +59,11 @@ impl Backend {
         }
     }
 
+    /// What proxies and clients are told of this cluster.
+    pub(crate) fn introduction(&self) -> raftkv_proto::introduction::Introduction {
+        self.members.introduction_to_clients(&self.config, &self.replica)
+    }
+
     /// The members that clients are told of. A copy of a member would send them to the original cluster.
     pub(crate) fn shown_members(&self) -> &[Member] {
         match self.members.misplacement(&self.config, &self.replica) {

@@ -72,7 +72,12 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let numbers = [reads_by_lease.into(), needs_login.into(), unfenced_from.0];
     let numbers = numbers.iter().chain(landmarks.as_flattened());
     let numbers = numbers.map(|number| Reply::Integer(number.cast_signed()));
-    Ok(Reply::Array(parts.into_iter().chain(numbers).collect()))
+    let introduction = backend.lineage().is_restored().then(|| {
+        let mut bytes = Vec::new();
+        backend.introduction().encode(&mut bytes);
+        Reply::bulk(&bytes)
+    });
+    Ok(Reply::Array(parts.into_iter().chain(numbers).chain(introduction).collect()))
 }
 
 fn check(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {

@@ -10,7 +10,7 @@ use raftkv_driver as driver;
 use raftkv_driver::peers::{PeerEvent, dial_pause, first_dial, gives_way};
 use raftkv_driver::turn;
 use raftkv_node::Input;
-use raftkv_proto::hello::{Hello, HelloRefused, Refusal};
+use raftkv_proto::hello::{Hello, PeerRefusal, Refusal};
 use raftkv_storage::StorageError;
 
 use super::{DialTarget, Output, Process};
@@ -206,12 +206,15 @@ impl Process {
         let Some(link) = self.peers.get_mut(&stream) else {
             return Ok(());
         };
+        if link.dialled {
+            self.node.note_answer(now, hello);
+        }
         // The peer that answers must be the one that we dialled.
         let verdict = match link.peer.is_none_or(|dialled| dialled == hello.sender) {
             true => self.node.judge_hello(now, hello),
             false => {
                 let text = format!("this connection was not made to server {}", hello.sender);
-                Err(HelloRefused { code: Refusal::Sender, text })
+                Err(PeerRefusal::new(Refusal::Sender, text))
             }
         };
         let remembered = match verdict {

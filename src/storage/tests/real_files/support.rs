@@ -97,6 +97,7 @@ pub fn name(index: u64) -> String {
 /// A snapshot file of about `length` bytes.
 pub fn snapshot(id: SnapshotId, length: usize) -> (SnapshotHeader, Bytes) {
     let header = SnapshotHeader {
+        ancestry: Default::default(),
         cluster: ClusterId::from_name("test"),
         id,
         membership_index: LogIndex(1),

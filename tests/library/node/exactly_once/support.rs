@@ -89,6 +89,7 @@ fn gateway(id: u64) -> GatewayId {
 
 fn snapshot_header(id: SnapshotId) -> SnapshotHeader {
     SnapshotHeader {
+        ancestry: Default::default(),
         cluster: ClusterId::from_name(CLUSTER),
         id,
         membership_index: LogIndex(1),
