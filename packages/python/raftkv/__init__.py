@@ -9,7 +9,10 @@ from typing import Self
 
 import redis
 
-from ._core import Copy, Entry, Holder, View, candidate, checked_ttl
+from ._copy import Copy, View
+from ._lease import checked_ttl
+from ._lock import Holder, candidate
+from ._registry import Entry, Instance
 from ._runtime import Threads, run
 
 __all__ = ["Config", "Election", "Lock", "Registration", "Registry"]
@@ -36,7 +39,7 @@ class Lock(Holder[threading.Event]):
 
     def release(self) -> bool:
         """Call this after a loss too. Return False if the lock is known to have been lost."""
-        return run(self._release())
+        return run(self._release()) is None
 
     def __enter__(self) -> Self:
         self.acquire()
@@ -65,8 +68,8 @@ class Election(Holder[threading.Event]):
     def resign(self) -> None:
         run(self._resign())
 
-    def leader(self) -> str | None:
-        return run(self._leader())
+    def leader(self, timeout: float | None = 30) -> str | None:
+        return run(self._leader(timeout))
 
     def observe(self, timeout: float | None = 30) -> Generator[str | None, None, None]:
         """Yield the leader's value, or None without a leader, now and after each change."""
@@ -108,11 +111,12 @@ class Config(View[threading.Event]):
         self.close()
 
 
-class Registration:
+class Registration(Instance[threading.Event]):
     """An instance that stays registered until `deregister` or the end of a `with` block."""
 
-    def __init__(self, entry: Entry[threading.Event]) -> None:
-        self._entry = entry
+    def update(self, value: str, timeout: float | None = 30) -> None:
+        """Change the value. After a timeout, the change continues in the background."""
+        run(self._entry.update(value, timeout))
 
     def deregister(self) -> None:
         run(self._entry.close())

@@ -1,6 +1,6 @@
 """The operations that differ between threads and asyncio.
 
-The logic in `_core` is written once, as coroutines that wait only through a `Runtime`. The methods
+The package's logic is written once, as coroutines that wait only through a `Runtime`. The methods
 of `Threads` block instead of suspending, so `run` completes such a coroutine without an event loop.
 """
 
@@ -8,8 +8,8 @@ import asyncio
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
 import redis
@@ -18,6 +18,20 @@ import redis.asyncio
 T = TypeVar("T")
 Event = TypeVar("Event", bound=threading.Event | asyncio.Event)
 Job = Coroutine[Any, Any, None]
+Argument = bytes | str | int
+# A connection of redis-py.
+Socket = Any
+
+# The package sets its own time limits and repeats its own requests. It needs replies as bytes.
+OVERRIDES = {
+    "decode_responses": False,
+    "health_check_interval": 0,
+    "retry": None,
+    "retry_on_error": (),
+    "retry_on_timeout": False,
+}
+# With these settings, redis-py 7 and later change a connection's timeouts and tie it to its pool.
+POOL_SETTINGS = ("maint_notifications_", "orig_")
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -30,34 +44,32 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class Runtime(ABC, Generic[Event]):
-    """Sends commands with a client's settings. Replies are bytes, even if it decodes responses.
+    """Runs jobs, and opens sockets with a client's settings.
 
-    It has its own connections, because waits could fill the client's pool, and a holder could then
-    not renew its lock. They are closed whenever no job runs.
+    It does not use the client's connections, because waits could fill the pool, and a holder could
+    then not renew its lock. A method with a `limit` raises the built-in `TimeoutError` after it.
     """
 
     def __init__(self, client: Any, module: Any) -> None:
         if not isinstance(client, module.Redis):
             raise TypeError("raftkv needs a redis.Redis, and raftkv.asyncio a redis.asyncio.Redis")
-        pool = client.connection_pool
-        settings = pool.connection_kwargs
-        self.pool: Any = module.ConnectionPool(pool.connection_class, 2**31, **settings)
-        self.client: Any = module.Redis(connection_pool=self.pool)
-        self.jobs: set[object] = set()
-        # How long one command may block on the server.
-        self.block_s: float = min(2, (settings.get("socket_timeout") or 4) / 2)
+        # The settings of a Sentinel client refer to its pool only weakly, so this keeps it alive.
+        self.client: Any = client
 
-    async def counted(self, job: Coroutine[Any, Any, T]) -> T:
-        self.jobs.add(job)
-        try:
-            return await job
-        finally:
-            self.jobs.discard(job)
-            if not self.jobs and (closing := self.pool.disconnect(inuse_connections=False)):
-                await closing
+    def new_socket(self, timeout: float | None) -> Socket:
+        pool = self.client.connection_pool
+        settings = {k: v for k, v in pool.connection_kwargs.items() if not k.startswith(POOL_SETTINGS)}
+        timeouts = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
+        return pool.connection_class(**settings | OVERRIDES | timeouts)
 
     @abstractmethod
-    async def call(self, *command: bytes | str | float) -> Any: ...
+    async def connect(self, limit: float) -> Socket: ...
+
+    @abstractmethod
+    async def request(self, socket: Socket, command: Sequence[Argument], limit: float) -> Any: ...
+
+    @abstractmethod
+    async def disconnect(self, socket: Socket) -> None: ...
 
     @abstractmethod
     def event(self) -> Event: ...
@@ -75,20 +87,45 @@ class Runtime(ABC, Generic[Event]):
     async def sleep(self, seconds: float) -> None: ...
 
     @abstractmethod
-    def spawn(self, job: Job) -> Callable[[], object]:
+    def spawn(self, job: Job, ended: Event | None = None) -> Callable[[], object]:
         """Run the job in the background. The result cancels it, if the runtime can do that."""
 
-    @abstractmethod
-    def limit(self, seconds: float) -> AbstractAsyncContextManager[object]:
-        """End the block with a TimeoutError after this time, if the runtime can do that."""
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop in which a job would run."""
+        return None
+
+    def can_spawn(self) -> bool:
+        return True
+
+    def is_cancelling(self) -> bool:
+        """Whether the caller is being cancelled, as all tasks are when their loop shuts down."""
+        return False
 
 
 class Threads(Runtime[threading.Event]):
     def __init__(self, client: redis.Redis) -> None:
         super().__init__(client, redis)
 
-    async def call(self, *command: bytes | str | float) -> Any:
-        return self.client.execute_command(*command, NEVER_DECODE=True)
+    async def connect(self, limit: float) -> Socket:
+        socket = self.new_socket(limit)
+        try:
+            socket.connect()
+        except Exception as error:
+            socket.disconnect()
+            if isinstance(error, redis.TimeoutError):
+                raise TimeoutError from error
+            raise
+        return socket
+
+    async def request(self, socket: Socket, command: Sequence[Argument], limit: float) -> Any:
+        socket.send_command(*command)
+        # Once the reply has begun, the socket's own timeout limits each pause in it.
+        if not socket.can_read(limit):
+            raise TimeoutError
+        return socket.read_response()
+
+    async def disconnect(self, socket: Socket) -> None:
+        socket.disconnect()
 
     def event(self) -> threading.Event:
         return threading.Event()
@@ -105,12 +142,16 @@ class Threads(Runtime[threading.Event]):
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251
 
-    def spawn(self, job: Job) -> Callable[[], object]:
-        threading.Thread(target=run, args=(self.counted(job),), name="raftkv", daemon=True).start()
-        return lambda: None
+    def spawn(self, job: Job, ended: threading.Event | None = None) -> Callable[[], object]:
+        def main() -> None:
+            try:
+                run(job)
+            finally:
+                if ended:
+                    ended.set()
 
-    def limit(self, seconds: float) -> AbstractAsyncContextManager[object]:
-        return nullcontext()
+        threading.Thread(target=main, name="raftkv", daemon=True).start()
+        return lambda: None
 
 
 # An event loop keeps only weak references to its tasks.
@@ -121,8 +162,23 @@ class Tasks(Runtime[asyncio.Event]):
     def __init__(self, client: redis.asyncio.Redis) -> None:
         super().__init__(client, redis.asyncio)
 
-    async def call(self, *command: bytes | str | float) -> Any:
-        return await self.client.execute_command(*command, NEVER_DECODE=True)
+    async def connect(self, limit: float) -> Socket:
+        socket = self.new_socket(None)
+        try:
+            async with asyncio.timeout(limit):
+                await socket.connect()
+        except (Exception, asyncio.CancelledError):
+            await self.disconnect(socket)
+            raise
+        return socket
+
+    async def request(self, socket: Socket, command: Sequence[Argument], limit: float) -> Any:
+        async with asyncio.timeout(limit):
+            await socket.send_command(*command)
+            return await socket.read_response()
+
+    async def disconnect(self, socket: Socket) -> None:
+        await socket.disconnect(nowait=True)
 
     def event(self) -> asyncio.Event:
         return asyncio.Event()
@@ -145,13 +201,22 @@ class Tasks(Runtime[asyncio.Event]):
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def spawn(self, job: Job) -> Callable[[], object]:
-        task = asyncio.create_task(self.counted(job), name="raftkv")
-        # A task that is cancelled before its first step would leave the job never awaited.
-        task.add_done_callback(lambda _: job.close())
+    def spawn(self, job: Job, ended: asyncio.Event | None = None) -> Callable[[], object]:
+        task = asyncio.create_task(job, name="raftkv")
         _tasks.add(task)
         task.add_done_callback(_tasks.discard)
-        return task.cancel
+        if ended:
+            task.add_done_callback(lambda _: ended.set())
+        return lambda: task.get_loop().is_closed() or task.cancel()
 
-    def limit(self, seconds: float) -> AbstractAsyncContextManager[object]:
-        return asyncio.timeout(seconds)
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        with suppress(RuntimeError):
+            return asyncio.get_running_loop()
+        return None
+
+    def can_spawn(self) -> bool:
+        return self.loop() is not None
+
+    def is_cancelling(self) -> bool:
+        task = asyncio.current_task()
+        return task is not None and task.cancelling() > 0

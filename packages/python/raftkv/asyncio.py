@@ -6,7 +6,10 @@ from typing import Self
 
 import redis.asyncio
 
-from ._core import Copy, Entry, Holder, View, candidate, checked_ttl
+from ._copy import Copy, View
+from ._lease import checked_ttl
+from ._lock import Holder, candidate
+from ._registry import Entry, Instance
 from ._runtime import Tasks
 
 __all__ = ["Config", "Election", "Lock", "Registration", "Registry"]
@@ -33,7 +36,7 @@ class Lock(Holder[asyncio.Event]):
 
     async def release(self) -> bool:
         """Call this after a loss too. Return False if the lock is known to have been lost."""
-        return await self._release()
+        return await self._release() is None
 
     async def __aenter__(self) -> Self:
         await self.acquire()
@@ -62,8 +65,8 @@ class Election(Holder[asyncio.Event]):
     async def resign(self) -> None:
         await self._resign()
 
-    async def leader(self) -> str | None:
-        return await self._leader()
+    async def leader(self, timeout: float | None = 30) -> str | None:
+        return await self._leader(timeout)
 
     async def observe(self, timeout: float | None = 30) -> AsyncGenerator[str | None, None]:
         """Yield the leader's value, or None without a leader, now and after each change."""
@@ -105,11 +108,12 @@ class Config(View[asyncio.Event]):
         self.close()
 
 
-class Registration:
+class Registration(Instance[asyncio.Event]):
     """An instance that stays registered until `deregister` or the end of an `async with` block."""
 
-    def __init__(self, entry: Entry[asyncio.Event]) -> None:
-        self._entry = entry
+    async def update(self, value: str, timeout: float | None = 30) -> None:
+        """Change the value. After a timeout, the change continues in the background."""
+        await self._entry.update(value, timeout)
 
     async def deregister(self) -> None:
         await self._entry.close()

@@ -1,13 +1,14 @@
-"""Runs the Python package for test_scenarios.py, which describes the requests and events.
+"""Runs the Python package for actors.py, which describes the requests and events.
 
 Usage: actor.py python|python-asyncio PORT
 
-The two clients differ in protocol and decoding, and otherwise have redis-py's default settings.
+The first two clients differ in protocol and decoding, and otherwise have redis-py's default settings.
 """
 
 import asyncio
 import json
-import os
+import logging
+import logging.handlers
 import sys
 import threading
 import time
@@ -19,13 +20,36 @@ import raftkv.asyncio
 import redis
 import redis.asyncio
 
+LOG = logging.handlers.BufferingHandler(10**6)
+LOOP = asyncio.new_event_loop()
+OUTPUT = threading.Lock()
 
-def emit(event, **fields):
-    os.write(1, json.dumps({"event": event, **fields}).encode() + b"\n")
 
+class Session:
+    """One client, and the objects that use it."""
 
-def report_loss():
-    emit("lost")
+    def __init__(self, number, client):
+        self.number, self.client = number, client
+
+    def emit(self, event, **fields):
+        with OUTPUT:
+            print(json.dumps({"event": event, "session": self.number, **fields}), flush=True)
+
+    def report_loss(self):
+        self.emit("lost")
+
+    def status(self, of):
+        subject = getattr(self, {"lock": "holder", "registration": "entry", "config": "copy"}[of])
+        error = subject.error
+        flag = {"lock": "held", "registration": "registered"}.get(of)
+        is_ok = getattr(subject, flag) if flag else error is None
+        self.emit("status", ok=is_ok, error=error and f"{error} from {error.__cause__}")
+
+    def activity(self):
+        names = [it.name for it in threading.enumerate()]
+        names += [it.get_name() for it in asyncio.all_tasks(LOOP)]
+        log = "\n".join(record.getMessage() for record in LOG.buffer)
+        self.emit("activity", running=names.count("raftkv"), log=log)
 
 
 class Section:
@@ -43,25 +67,25 @@ class Section:
         self.inside.pop()
 
 
-class Threaded:
-    def __init__(self, port):
-        self.client = redis.Redis("127.0.0.1", port, protocol=2)
+class Threaded(Session):
+    def __init__(self, number, port, **options):
+        super().__init__(number, redis.Redis("127.0.0.1", port, protocol=2, **options))
 
     def lock(self, key, ttl, timeout):
-        lock = raftkv.Lock(self.client, key, ttl, report_loss)
+        lock = raftkv.Lock(self.client, key, ttl, self.report_loss)
         try:
             is_acquired = lock.acquire(timeout)
         except redis.TimeoutError:
             is_acquired = False
         if is_acquired:
             self.holder = lock
-            emit("acquired", token=lock.token)
+            self.emit("acquired", token=lock.token)
         else:
-            emit("timeout")
+            self.emit("timeout")
 
     def unlock(self):
         self.holder.release()
-        emit("released")
+        self.emit("released")
 
     def contend(self, key, tasks, rounds):
         lock, section = raftkv.Lock(self.client, key, ttl=600), Section()
@@ -75,59 +99,80 @@ class Threaded:
 
         with ThreadPoolExecutor(tasks) as pool:
             list(pool.map(work, range(tasks)))
-        emit("contended", overlaps=section.overlaps, tokens=section.tokens)
+        self.emit("contended", overlaps=section.overlaps, tokens=section.tokens)
 
     def campaign(self, key, value, ttl):
-        self.election = raftkv.Election(self.client, key, ttl, report_loss)
+        self.election = raftkv.Election(self.client, key, ttl, self.report_loss)
         self.election.campaign(value)
-        emit("elected", token=self.election.token)
+        self.emit("elected", token=self.election.token)
 
     def resign(self):
         self.election.resign()
-        emit("resigned")
+        self.emit("resigned")
 
     def observe(self, key):
         for value in raftkv.Election(self.client, key).observe(timeout=None):
-            emit("leader", value=value)
+            self.emit("leader", value=value)
 
     def register(self, prefix, instance, value, ttl):
         self.entry = raftkv.Registry(self.client, prefix, ttl).register(instance, value, None)
-        emit("registered")
+        self.emit("registered")
 
     def deregister(self):
         self.entry.deregister()
-        emit("deregistered")
+        self.emit("deregistered")
 
     def instances(self, prefix):
         registry = raftkv.Registry(self.client, prefix)
-        registry.instances(lambda items: emit("instances", items=items)).start(None)
+        registry.instances(lambda items: self.emit("instances", items=items)).start(None)
 
     def config(self, prefix):
-        for items in raftkv.Config(self.client, prefix).start(None).changes():
-            emit("config", items=items)
+        self.copy = raftkv.Config(self.client, prefix)
+        for items in self.copy.start(None).changes():
+            self.emit("config", items=items)
+
+    def cycle(self, key, rounds):
+        for _ in range(rounds):
+            with raftkv.Lock(self.client, key, ttl=600):
+                pass
+        self.emit("cycled")
+
+    def leader(self, key):
+        self.emit("leader", value=raftkv.Election(self.client, key).leader())
+
+    def update(self, value):
+        try:
+            self.entry.update(value, None)
+        except (redis.ResponseError, RuntimeError) as error:
+            self.emit("refused", message=str(error))
+        else:
+            self.emit("updated")
+
+    def close(self):
+        self.copy.close()
+        self.emit("closed")
 
 
-class Asynchronous:
-    def __init__(self, port):
-        self.client = redis.asyncio.Redis(
-            host="127.0.0.1", port=port, protocol=3, decode_responses=True
-        )
+class Asynchronous(Session):
+    def __init__(self, number, port, **options):
+        options |= {"host": "127.0.0.1", "port": port, "protocol": 3, "decode_responses": True}
+        super().__init__(number, redis.asyncio.Redis(**options))
 
     async def lock(self, key, ttl, timeout):
-        lock = raftkv.asyncio.Lock(self.client, key, ttl, report_loss)
+        lock = raftkv.asyncio.Lock(self.client, key, ttl, self.report_loss)
         try:
             is_acquired = await lock.acquire(timeout)
         except redis.TimeoutError:
             is_acquired = False
         if is_acquired:
             self.holder = lock
-            emit("acquired", token=lock.token)
+            self.emit("acquired", token=lock.token)
         else:
-            emit("timeout")
+            self.emit("timeout")
 
     async def unlock(self):
         await self.holder.release()
-        emit("released")
+        self.emit("released")
 
     async def contend(self, key, tasks, rounds):
         lock, section = raftkv.asyncio.Lock(self.client, key, ttl=600), Section()
@@ -140,53 +185,82 @@ class Asynchronous:
                     section.leave()
 
         await asyncio.gather(*(work() for _ in range(tasks)))
-        emit("contended", overlaps=section.overlaps, tokens=section.tokens)
+        self.emit("contended", overlaps=section.overlaps, tokens=section.tokens)
 
     async def campaign(self, key, value, ttl):
-        self.election = raftkv.asyncio.Election(self.client, key, ttl, report_loss)
+        self.election = raftkv.asyncio.Election(self.client, key, ttl, self.report_loss)
         await self.election.campaign(value)
-        emit("elected", token=self.election.token)
+        self.emit("elected", token=self.election.token)
 
     async def resign(self):
         await self.election.resign()
-        emit("resigned")
+        self.emit("resigned")
 
     async def observe(self, key):
         async for value in raftkv.asyncio.Election(self.client, key).observe(timeout=None):
-            emit("leader", value=value)
+            self.emit("leader", value=value)
 
     async def register(self, prefix, instance, value, ttl):
         registry = raftkv.asyncio.Registry(self.client, prefix, ttl)
         self.entry = await registry.register(instance, value, None)
-        emit("registered")
+        self.emit("registered")
 
     async def deregister(self):
         await self.entry.deregister()
-        emit("deregistered")
+        self.emit("deregistered")
 
     async def instances(self, prefix):
         registry = raftkv.asyncio.Registry(self.client, prefix)
-        await registry.instances(lambda items: emit("instances", items=items)).start(None)
+        await registry.instances(lambda items: self.emit("instances", items=items)).start(None)
 
     async def config(self, prefix):
-        config = await raftkv.asyncio.Config(self.client, prefix).start(None)
-        async for items in config.changes():
-            emit("config", items=items)
+        self.copy = raftkv.asyncio.Config(self.client, prefix)
+        async for items in (await self.copy.start(None)).changes():
+            self.emit("config", items=items)
+
+    async def cycle(self, key, rounds):
+        for _ in range(rounds):
+            async with raftkv.asyncio.Lock(self.client, key, ttl=600):
+                pass
+        self.emit("cycled")
+
+    async def leader(self, key):
+        self.emit("leader", value=await raftkv.asyncio.Election(self.client, key).leader())
+
+    async def update(self, value):
+        try:
+            await self.entry.update(value, None)
+        except (redis.ResponseError, RuntimeError) as error:
+            self.emit("refused", message=str(error))
+        else:
+            self.emit("updated")
+
+    async def close(self):
+        self.copy.close()
+        self.emit("closed")
 
 
 def main(library, port):
-    loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, daemon=True).start()
-    actor = {"python": Threaded, "python-asyncio": Asynchronous}[library](int(port))
+    threading.Thread(target=LOOP.run_forever, daemon=True).start()
+    logging.getLogger("raftkv").addHandler(LOG)
+    kind = {"python": Threaded, "python-asyncio": Asynchronous}[library]
+    sessions = {0: kind(0, int(port))}
 
-    def serve(op, **arguments):
+    def connect(session, port, login):
+        options = dict(zip(["username", "password"], login))
+        sessions[session] = kind(session, port, socket_timeout=None, **options)
+        sessions[session].emit("ready")
+
+    def serve(op, session, **arguments):
         try:
-            if coroutine := getattr(actor, op)(**arguments):
-                asyncio.run_coroutine_threadsafe(coroutine, loop).result()
+            if op == "connect":
+                connect(session, **arguments)
+            elif coroutine := getattr(sessions[session], op)(**arguments):
+                asyncio.run_coroutine_threadsafe(coroutine, LOOP).result()
         except Exception:  # noqa: BLE001
-            emit("error", message=traceback.format_exc())
+            sessions[session].emit("error", message=traceback.format_exc())
 
-    emit("ready")
+    sessions[0].emit("ready")
     for line in sys.stdin:
         threading.Thread(target=serve, kwargs=json.loads(line), daemon=True).start()
 

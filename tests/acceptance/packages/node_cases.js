@@ -90,6 +90,50 @@ const cases = {
     for (const version of [2, 3]) await useEverything(newClient({ ...strict, protocol: version, RESP: version }));
   },
 
+  async selected_database() {
+    const configured = newClient({ db: 1, database: 1 });
+    // This leaves an idle connection in database 0.
+    const early = new Lock(client, "lock", LONG);
+    await early.using(() => {});
+    await client.select(1);
+    await new Lock(configured, "lock", LONG).using(async () => assert.equal(await early.tryAcquire(), null));
+    await useEverything(client);
+
+    await configured.connect();
+    await configured.select(0);
+    await new Lock(configured, "lock", LONG).using(async () => assert.equal(await call("EXISTS", "lock"), 0));
+    await configured.quit();
+    const missing = newClient({ db: 99_999, database: 99_999, enableReadyCheck: false });
+    await assert.rejects(new Lock(missing, "lock").acquire(), /out of range/);
+  },
+
+  async busy_client() {
+    const [blocking, subscriber] = [newClient({ commandOptions: { timeout: 0 } }), newClient({ RESP: 2 })];
+    await Promise.all([blocking.connect(), subscriber.connect()]);
+    const popped = isIoredis ? blocking.blpop("list", 0) : blocking.blPop("list", 0);
+    await subscriber.subscribe("channel", () => {});
+    for (const user of [blocking, subscriber]) await new Lock(user, "lock", LONG).using(() => {});
+    assert.equal(await call("PUBLISH", "channel", "still subscribed"), 1);
+    await Promise.all([call("RPUSH", "list", "element"), popped]);
+    await Promise.all([blocking.quit(), subscriber.quit()]);
+  },
+
+  async abort_names_the_cause() {
+    const closed = net.createServer((socket) => socket.destroy());
+    await once(closed.listen(0, "127.0.0.1").unref(), "listening");
+    const user = newClient({}, closed.address().port);
+    for (const begin of [
+      (options) => new Registry(user, "web:").register("a", "1", options),
+      (options) => new Lock(user, "lock").acquire(options),
+      (options) => new Election(user, "leader").leader(options),
+      (options) => Config.open(user, "c:", options),
+    ]) {
+      const [controller, reason] = [new AbortController(), new Error("shutdown")];
+      process.once("warning", () => controller.abort(reason));
+      await assert.rejects(begin({ signal: controller.signal }), (error) => error === reason && !!error.cause);
+    }
+  },
+
   async abort_while_waiting() {
     const lock = new Lock(client, "lock", LONG);
     const hold = await lock.acquire();
@@ -264,6 +308,8 @@ const cases = {
 };
 
 async function main() {
+  // The package warns of each retry. Any other warning fails the case.
+  process.removeAllListeners("warning").on("warning", (it) => it.name === "RaftkvWarning" || console.error(it));
   process.exitCode = 1; // In case the event loop ends while a promise is pending.
   await client.on("error", () => {}).connect();
   await cases[name]();

@@ -11,13 +11,13 @@ from harness import LONG_REQUESTS, NODE_ENV, ROOT, TIMEOUT_S
 
 CASES = Path(__file__).with_name("node_cases.js")
 LIBRARIES = ["ioredis", "node-redis"]
+MODULES = ["client", "config", "connection", "index", "lease", "lock", "registry"]
 PACKED = {
     "LICENSE",
     "README.md",
     "package.json",
     "packages/node/README.md",
-    "packages/node/index.d.ts",
-    "packages/node/index.js",
+    *(f"packages/node/{name}.{kind}" for name in MODULES for kind in ("js", "d.ts")),
 }
 TYPED_PROGRAM = """
 import Redis from "ioredis";
@@ -33,6 +33,9 @@ export async function main() {
   await using term = await new Election(new Redis(), "leader").campaign("a");
   await using attempt = await new Lock(new Redis(), "lock").tryAcquire();
   await using registration = await new Registry(new Redis(), "web:").register("a", "1");
+  await registration.update("2", { signal: AbortSignal.timeout(1) });
+  const reason: Error | null = registration.isRegistered() ? copy.error : registration.error;
+  const classes: [Lock, Election, Registry] | null = null;
   using observer = await new Election(new Redis(), "leader").observe(() => {});
   using config = await Config.open(new Redis(), "config:");
   // @ts-expect-error A release must be awaited.
@@ -139,6 +142,9 @@ def test_version_is_the_crate_version():
     [
         "key_prefix",
         "client_options",
+        "selected_database",
+        "busy_client",
+        "abort_names_the_cause",
         "abort_while_waiting",
         "resign_while_waiting",
         "errors_of_using",

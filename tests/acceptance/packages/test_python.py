@@ -1,6 +1,7 @@
 """The Python package's installation, and the behaviour that the shared scenarios cannot express."""
 
 import asyncio
+import gc
 import importlib
 import os
 import shutil
@@ -9,10 +10,12 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import redis
 import redis.asyncio
+from actors import python_env, wait_for_no_leases
 from harness import HOST, MIB, ROOT, TIMEOUT_S, paused, wait_for
 from redis.exceptions import LockError, LockNotOwnedError, NoPermissionError
 
@@ -31,10 +34,6 @@ def raftkv(monkeypatch):
 def client(node):
     with redis.Redis(HOST, node.port, socket_timeout=TIMEOUT_S) as client:
         yield client
-
-
-def wait_for_no_leases(node):
-    wait_for("the end of all leases", lambda: node.call("LEASE", "LIST") == [])
 
 
 @pytest.mark.slow
@@ -260,13 +259,13 @@ def test_config_is_consistent_if_keys_change_between_pages(raftkv, node, client,
     node.pipeline(*(("SET", f"c:{number:04}", "v") for number in range(1500)))
     edits = [("APPEND", "c:0000", "+"), ("APPEND", "c:1400", "+"), ("DEL", "c:0001", "c:1401")]
 
-    def execute(*command, original=redis.Redis.execute_command, **options):
-        reply = original(*command, **options)
+    async def call(*command, original=raftkv._connection.Connection.call, **options):
+        reply = await original(*command, **options)
         while edits and "KRANGE" in command:
             node.call(*edits.pop())
         return reply
 
-    monkeypatch.setattr(redis.Redis, "execute_command", execute)
+    monkeypatch.setattr(raftkv._connection.Connection, "call", call)
     with raftkv.Config(client, "c:") as config:
         assert len(config.items) == 1498
         assert config.get("0000") == config.get("1400") == "v+"
@@ -276,14 +275,14 @@ def test_config_decodes_only_what_has_changed(raftkv, node, client, monkeypatch)
     node.pipeline(*(("SET", f"c:{number}", "old") for number in range(100)))
     decoded = []
 
-    def decode(data, original=raftkv._core.decode):
+    def decode(data, original=raftkv._copy.decode):
         decoded.append(data)
         return original(data)
 
     with raftkv.Config(client, "c:") as config:
         changes = config.changes()
         before = next(changes)
-        monkeypatch.setattr(raftkv._core, "decode", decode)
+        monkeypatch.setattr(raftkv._copy, "decode", decode)
         node.pipeline(("MULTI",), ("SET", "c:1", "new"), ("DEL", "c:2"), ("EXEC",))
         after = next(changes)
     assert b"old" not in decoded
@@ -294,13 +293,13 @@ def test_config_drops_the_keys_that_are_gone_after_a_reload(raftkv, node, client
     node.call("MSET", "c:kept", 1, "c:gone", 1)
     edits = [("DEL", "c:gone")]
 
-    def execute(*command, original=redis.Redis.execute_command, **options):
+    async def call(*command, original=raftkv._connection.Connection.call, **options):
         if edits and "BLOCK" in command:
             node.call(*edits.pop())
             raise redis.ResponseError("COMPACTED")
-        return original(*command, **options)
+        return await original(*command, **options)
 
-    monkeypatch.setattr(redis.Redis, "execute_command", execute)
+    monkeypatch.setattr(raftkv._connection.Connection, "call", call)
     with raftkv.Config(client, "c:") as config:
         wait_for("the reload", lambda: config.items == {"kept": "1"})
         node.call("FLUSHDB")
@@ -315,3 +314,42 @@ def test_config_reads_smaller_pages_if_values_are_large(raftkv, node, client):
     config = raftkv.Config(client, "c:").start(TIMEOUT_S)
     assert len(config.items) == 20
     config.close()
+
+
+def test_sentinel_client_needs_no_other_reference(raftkv, node):
+    async def scenario():
+        sentinel = redis.asyncio.Sentinel([(HOST, node.port)])
+        lock = raftkv.asyncio.Lock(sentinel.master_for(name), "lock", LONG_TTL)
+        config = raftkv.asyncio.Registry(sentinel.master_for(name), "lock").instances()
+        gc.collect()
+        async with lock, config:
+            assert lock.held and config.get("")
+        await sentinel.sentinels[0].connection_pool.disconnect()
+
+    node.wait_for_recorded_address()
+    with redis.Redis(HOST, node.port) as client:
+        (name,) = client.sentinel_masters()
+    asyncio.run(scenario())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case",
+    [
+        "child_leaves_the_parents_objects_alone",
+        "child_takes_the_lock_for_itself",
+        "child_follows_the_config",
+        "asyncio_child_leaves_the_parents_objects_alone",
+        "asyncio_config_moves_to_the_next_loop",
+        "end_of_the_loop_releases_the_lock",
+    ],
+)
+def test_process(node, case):
+    program = [sys.executable, Path(__file__).with_name("python_cases.py"), str(node.port), case]
+    result = subprocess.run(
+        program, env=python_env(), capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+    )
+    # A stall can cause a retry, which is logged.
+    errors = [line for line in result.stderr.splitlines() if "no reply" not in line]
+    assert (result.returncode, errors) == (0, []), result.stderr
+    wait_for_no_leases(node)

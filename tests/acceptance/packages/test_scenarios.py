@@ -1,151 +1,33 @@
 """One set of scenarios for the Python and Node packages, and for the Rust client's lock.
 
-An actor is a process that uses one library. It reads one JSON request per line, and prints one JSON
-event per line, starting with `ready`. Times are in seconds.
-
-| `op` and its fields                    | `event` and its fields                              |
-|----------------------------------------|-----------------------------------------------------|
-| lock: key, ttl, timeout                | acquired: token, and possibly lost; or timeout      |
-| unlock                                 | released                                            |
-| contend: key, tasks, rounds            | contended: overlaps, tokens                         |
-| campaign: key, value, ttl              | elected: token, and possibly lost                   |
-| resign                                 | resigned                                            |
-| observe: key                           | leader: value, at first and after each change       |
-| register: prefix, instance, value, ttl | registered                                          |
-| deregister                             | deregistered                                        |
-| instances: prefix                      | instances: items, at first and after each change    |
-| config: prefix                         | config: items, at first and after each change       |
-
 A scenario that needs a cluster or must wait for a TTL runs all libraries at once, on separate keys.
 """
 
 import functools
-import json
-import os
-import shutil
-import subprocess
-import sys
+import socket
 import time
-from pathlib import Path
 
 import pytest
+from actors import (
+    LOCKS,
+    LONG_TTL,
+    PACKAGES,
+    SHORT_TTL,
+    start_actors,
+    wait_for_no_leases,
+)
 from client_proxy import Links, Proxy
-from faults import spawn
-from harness import BIN, KIB, MIB, NODE_ENV, ROOT, encode, paused, wait_for
+from harness import KIB, MIB, encode, paused, wait_for
 
 pytestmark = pytest.mark.slow
-HERE = Path(__file__).parent
-PACKAGES = ["python", "python-asyncio", "ioredis", "node-redis"]
-LOCKS = [*PACKAGES, "rust"]
-# A lease with the long TTL outlasts every wait. One with the short TTL may be lost at any time.
-LONG_TTL, SHORT_TTL = 600, 8
 # redis-py's socket timeout, which is the shortest among the libraries.
 DEFAULT_TIMEOUT_S = 5
-RKV_CLI_EVENTS = {0: "released", 123: "lost", 124: "timeout"}
-
-
-@functools.cache
-def has_node_package(name):
-    probe = ["node", "-e", f"require.resolve('{name}')"]
-    return shutil.which("node") and subprocess.call(probe, env=NODE_ENV) == 0
-
-
-class Actor:
-    def __init__(self, cleanup, library, server):
-        self.cleanup, self.library, self.server, self.events = cleanup, library, server, []
-        self.start()
-
-    def start(self):
-        if self.library.startswith("python"):
-            program = [sys.executable, HERE / "actor.py"]
-            env = os.environ | {"PYTHONPATH": str(ROOT / "packages/python")}
-        else:
-            package = self.library.removeprefix("node-")
-            if not has_node_package(package):
-                pytest.skip(f"needs the Node package {package}")
-            program, env = ["node", HERE / "actor.js"], NODE_ENV
-        self.run([*program, self.library, str(self.server.port)], env)
-
-    def run(self, command, env=None):
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
-        self.process = subprocess.Popen(command, env=env, **pipes)
-        self.cleanup.callback(self.process.stdin.close)
-        self.cleanup.callback(self.process.wait)
-        self.cleanup.callback(self.process.kill)
-        spawn(self.read, self.process)
-
-    def read(self, process):
-        with process.stdout, open(process.stdout.fileno(), closefd=False) as lines:
-            self.events.extend(map(json.loads, lines))
-        self.events.append(self.exit_event(process.wait()))
-
-    def exit_event(self, code):
-        return {"event": "error", "message": f"exit code {code}"}
-
-    def send(self, op, **fields):
-        self.process.stdin.write(json.dumps({"op": op, **fields}).encode() + b"\n")
-
-    def has(self, name):
-        return any(event["event"] == name for event in self.events[:])
-
-    def expect(self, *names, **fields):
-        """Return the first matching event, and discard it and the earlier ones of its kind."""
-
-        def find():
-            for event in self.events[:]:
-                assert event["event"] != "error", f"{self.library}: {event['message']}"
-                if event["event"] in names:
-                    self.events.remove(event)
-                    if all(event[field] == value for field, value in fields.items()):
-                        return event
-            return None
-
-        return wait_for(f"{names} {str(fields)[:200]} from {self.library}", find)
-
-    def lock(self, key, ttl=LONG_TTL, timeout=None):
-        self.send("lock", key=key, ttl=ttl, timeout=timeout)
-
-    def token(self):
-        return self.expect("acquired")["token"]
-
-    def unlock(self):
-        self.send("unlock")
-        self.expect("released")
-
-
-class RustActor(Actor):
-    """Runs `rkv-cli lock` for each acquisition, with a command that ends at a line of input."""
-
-    def start(self):
-        self.events.append({"event": "ready"})
-
-    def exit_event(self, code):
-        if code in RKV_CLI_EVENTS:
-            return {"event": RKV_CLI_EVENTS[code]}
-        return super().exit_event(code)
-
-    def lock(self, key, ttl=LONG_TTL, timeout=None):
-        wait = [] if timeout is None else ["--wait", f"{timeout}s" if timeout else "0"]
-        script = """printf '{"event":"acquired","token":%s}\\n' "$RAFTKV_LOCK_TOKEN"; read -r _"""
-        # The Rust client fails over by itself, so it uses the proxy's nodes instead of the proxy.
-        nodes = getattr(self.server, "seeds", [self.server])
-        addresses = ",".join(node.advertised or node.address for node in nodes)
-        options = ["-c", addresses, "lock", key, "--ttl", f"{ttl}s", *wait]
-        self.run([BIN / "rkv-cli", *options, "--", "sh", "-c", script])
 
 
 @pytest.fixture
 def start(cleanup):
     """A function that starts one actor for each of the libraries."""
-
-    def start(server, *libraries):
-        kinds = {"rust": RustActor}
-        actors = [kinds.get(it, Actor)(cleanup, it, server) for it in libraries]
-        for actor in actors:
-            actor.expect("ready")
-        return actors
-
-    return start
+    return functools.partial(start_actors, cleanup)
 
 
 def wait_for_waiters(node, count):
@@ -200,7 +82,7 @@ def test_lock_excludes_times_out_and_passes_on(node, start, library):
     tokens.append(wait_for("a successful try", try_once))
     actor.unlock()
     assert tokens == sorted(set(tokens))
-    wait_for("the end of all leases", lambda: node.call("LEASE", "LIST") == [])
+    wait_for_no_leases(node)
     assert not actor.has("lost")
 
 
@@ -458,3 +340,107 @@ def test_registration_that_lost_its_lease_keeps_the_value_of_its_replacement(nod
         actor.send("deregister")
         actor.expect("deregistered")
     assert [node.call("EXISTS", key) for key in keys] == [1] * len(keys)
+
+
+def test_owner_names_the_process(node, start):
+    for actor in start(node, *PACKAGES):
+        actor.lock(actor.library)
+        actor.token()
+        actor.ask("campaign", "elected", key=f"leader:{actor.library}", value="a", ttl=LONG_TTL)
+        host, pid = socket.gethostname(), actor.process.pid
+        _, owner, _, _, lease, _ = node.call("LOCKINFO", actor.library)
+        assert owner.decode() == f"{host}:{pid}:{int(lease)}"
+        assert node.call("GET", f"leader:{actor.library}").decode().startswith(f"{host}/{pid}/")
+
+
+def test_leader_from_another_client_is_reported_with_its_whole_value(node, start):
+    actors = start(node, *PACKAGES)
+    for actor in actors:
+        actor.send("observe", key="leader")
+    values = {it: it for it in ["web-1:8080", "http://web-1/1/a:80", "[::1]:80", "web-1", ":"]}
+    # A candidate with version 0.8 of a package.
+    values["0123456789abcdef" * 2 + ":web-2:8080"] = "web-2:8080"
+    for owner, value in values.items():
+        node.call("SET", "leader", owner)
+        for actor in actors:
+            actor.expect("leader", value=value)
+            assert actor.ask("leader", "leader", key="leader")["value"] == value
+
+
+def test_registration_changes_its_value_without_a_gap(node, start):
+    for actor in start(node, *PACKAGES):
+        key = actor.library
+        actor.register(key, "starting")
+        _, revision = node.call("GETREV", key)
+        actor.ask("update", "updated", value="up")
+        assert [change[0:4:3] for change in node.call("KREAD", key, revision)[1]] == [[b"set", b"up"]]
+        assert len(node.call("LEASE", "LIST")) == 1
+        actor.ask("deregister", "deregistered")
+        actor.wait_for_error("registration", "deregistered")
+        assert "deregistered" in actor.ask("update", "refused", value="late")["message"]
+        wait_for_no_leases(node)
+        assert not node.call("EXISTS", key)
+
+
+def test_overwritten_registration_says_so_and_returns_with_its_latest_value(node, start):
+    actors = start(node, *PACKAGES)
+    for actor in actors:
+        actor.register(actor.library, "starting", ttl=3)
+        actor.ask("update", "updated", value="up")
+        node.call("SET", actor.library, "successor")
+    for actor in actors:
+        actor.wait_for_error("registration", "overwritten")
+    node.call("DEL", *PACKAGES)
+    for actor in actors:
+        actor.wait_until_ok("registration")
+    wait_for("the values", lambda: node.call("MGET", *PACKAGES) == [b"up"] * len(PACKAGES))
+
+
+def test_retired_password_is_reported(node, start):
+    node.call("ACL", "SETUSER", "app", "on", ">old", "~*", "+@all")
+    actors = [actor.connect(node.port, "app", "old") for actor in start(node, *PACKAGES)]
+    for actor in actors:
+        actor.register(f"web:{actor.library}", "up", ttl=3)
+        actor.ask("config", "config", prefix="c:")
+        actor.lock(actor.library, SHORT_TTL)
+        actor.token()
+    node.call("ACL", "SETUSER", "app", "resetpass", ">new")
+    node.call("CLIENT", "KILL", "USER", "app")
+    for actor in actors:
+        actor.wait_for_error("registration", "invalid username-password")
+        actor.wait_for_error("config", "invalid username-password")
+        actor.expect("lost")
+        actor.wait_for_error("lock", "lost the lock")
+        assert "invalid username-password" in actor.log()
+    node.call("ACL", "SETUSER", "app", ">old")
+    for actor in actors:
+        actor.wait_until_ok("registration")
+        actor.wait_until_ok("config")
+        actor.ask("close", "closed")
+        actor.wait_for_error("config", "closed")
+
+
+def test_wrong_port_is_reported(node, new_cluster, start):
+    port = new_cluster(0).reserve_port()
+    for actor in start(node, *PACKAGES):
+        actor.connect(port).send("register", prefix="web:", instance="a", value="up", ttl=LONG_TTL)
+        wait_for("the cause", lambda actor=actor: f"{port}" in actor.log())
+
+
+def test_documented_permissions_are_enough(node, start):
+    commands = ["+acquire", "+txn", "+lease", "+get", "+set", "+krange", "+kread", "+info"]
+    node.call("ACL", "SETUSER", "app", "on", ">secret", "~app:*", *commands)
+    for process in start(node, *PACKAGES):
+        actor = process.connect(node.port, "app", "secret")
+        actor.send("config", prefix="app:web")
+        actor.register("app:web", "starting")
+        actor.ask("update", "updated", value="up")
+        actor.expect("config", items={"": "up"})
+        actor.lock("app:lock")
+        actor.token()
+        actor.ask("campaign", "elected", key="app:leader", value="a", ttl=LONG_TTL)
+        assert actor.ask("leader", "leader", key="app:leader")["value"] == "a"
+        actor.unlock()
+        actor.ask("resign", "resigned")
+        actor.ask("deregister", "deregistered")
+        wait_for_no_leases(node)
