@@ -200,4 +200,8 @@ since! {
     records_ancestry,
     /// A new cluster's revisions start at a number that follows the clock.
     starts_revisions_by_clock,
+    /// The log records a `CLIENT PAUSE` of the cluster's writes, which extends the leases.
+    pauses_cluster,
+    /// Above the memory limit, only few keys can get their first TTL.
+    bounds_new_deadlines,
 }

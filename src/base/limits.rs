@@ -81,6 +81,9 @@ pub const LOCK_RESERVE_BYTES: u64 = 1 << 20;
 pub const LOCK_COMMAND_BYTES: usize = 2048;
 /// A `SET NX` with a longer TTL is not taken for a lock.
 pub const LOCK_TTL_MS: i64 = 600_000;
+/// For how long, and for how many additions, a node knows where each stream has ended before.
+pub const STREAM_ENDS_MS: u64 = 30_000;
+pub const STREAM_ENDS: usize = 128 * 1024;
 /// The longest owner that `ACQUIRE` accepts.
 pub const LOCK_OWNER_BYTES: usize = 1024;
 /// A store that hovers around its limit is logged at most this often.

@@ -2,8 +2,11 @@
 //!
 //! Such a library closes its connection, opens another, and repeats its command or its whole pipeline.
 //! Nothing in RESP shows that this is a repetition. A node or proxy therefore remembers the writes of
-//! a client that *gives up*: it leaves with unanswered commands, some time after its last input. Each
-//! remembered write makes one identical command of that user and database fail with `INDOUBT`.
+//! a client that leaves after it has waited for a reply; see [`Departure`]. Each remembered write makes
+//! one identical command of that user and database fail with `INDOUBT`.
+//!
+//! Only a client that reads that error can act on it. The write of one that has turned replies off, or
+//! that closes within [`limits::COPY_DELAY`], therefore runs.
 //!
 //! A client that waits for data does not give up: that is how every idle worker leaves, and an error
 //! for the write before its next pop would cost it the job.
@@ -16,9 +19,12 @@ use std::collections::{BTreeSet, VecDeque};
 use raftkv_base::limits;
 use raftkv_base::types::Instant;
 use raftkv_proto::args::Args;
+use raftkv_proto::integer::parse_integer;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Spec, Trait};
+use super::collections::blocking::with_wait;
+use super::server::clients::ReplyMode;
+use super::{Flags, Spec, Trait};
 
 pub const RESENT: &str = "INDOUBT an identical write may have run, and its client has left without \
     the reply; this copy was not executed";
@@ -53,6 +59,73 @@ pub fn is_repeatable(command: &Spec) -> bool {
     command.has(Trait::ManagesSessions) || matches!(command.name, "lease|keepalive" | "script|load")
 }
 
+/// Follows a connection's commands before they run, in order to find their digests.
+#[derive(Clone, Default, Debug)]
+pub struct Digester {
+    pub database: u8,
+    /// The open transaction, and whether it has a write.
+    pub transaction: Option<(Digest, bool)>,
+    /// Whether `CLIENT REPLY` has turned off all replies, and the next one.
+    pub is_silent: bool,
+    pub skips_next: bool,
+}
+
+impl Digester {
+    /// Returns the digest of the next command, if that must not run twice and is answered. `mode` is
+    /// what a `CLIENT REPLY` asks for.
+    #[inline]
+    pub fn add(&mut self, spec: &Spec, args: Args<'_>, mode: Option<ReplyMode>) -> Option<Digest> {
+        let is_answered = !(self.is_silent | std::mem::take(&mut self.skips_next));
+        match (spec.name, &mut self.transaction) {
+            ("multi", None) => self.transaction = Some((Digest::start(self.database), false)),
+            ("exec", _) => {
+                return self.transaction.take().filter(|it| it.1 && is_answered).map(|it| it.0);
+            }
+            ("discard", _) => self.transaction = None,
+            ("reset", _) => *self = Digester::default(),
+            (_, Some((digest, writes))) => {
+                (*digest, *writes) = (digest.with(args), *writes || spec.is_write())
+            }
+            (_, None) if spec.is_write() => {
+                let blocks =
+                    spec.flags.contains(Flags::BLOCKING) && with_wait(spec, args, |_| ()).is_some();
+                let is_guarded = is_answered && !blocks && !is_repeatable(spec);
+                return is_guarded.then(|| Digest::start(self.database).with(args));
+            }
+            _ => {}
+        }
+        if spec.name == "select" {
+            self.database = args.get(1).and_then(parse_integer).unwrap_or(0) as u8;
+        }
+        if let Some(mode) = mode {
+            self.skips_next = mode == ReplyMode::Skip;
+            self.is_silent = mode == ReplyMode::Off || self.is_silent && self.skips_next;
+        }
+        None
+    }
+}
+
+/// What follows when a client closes its connection while it has unanswered commands.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Departure {
+    /// It has not waited for a reply. Its commands run, and it is not expected to resend them.
+    #[default]
+    AtOnce,
+    /// It may have timed out, or may only have sent its last commands. They run, and are remembered.
+    InDoubt,
+    /// It has waited in silence. Its writes are remembered, except those that can still be dropped.
+    GaveUp,
+}
+
+/// The times at which this process has seen a leaving client's events.
+#[derive(Clone, Copy, Debug)]
+pub struct Leaving {
+    /// Since when it has had an unanswered command, and has got no reply.
+    pub waiting_since: Instant,
+    pub last_input: Instant,
+    pub closed_at: Instant,
+}
+
 /// The answered writes of a connection's current pipeline, which a library would resend with the rest.
 ///
 /// A pipeline ends when no command is unanswered. A connection that many tasks share may never reach
@@ -79,6 +152,11 @@ impl Answered {
             self.writes.pop_front();
         }
         self.writes.push_back(write);
+    }
+
+    /// When a copy that has arrived at this time may be refused, unless its client closes before.
+    pub fn refuses_at(&self, arrival: Instant) -> Instant {
+        if self.refusals > 0 { Instant::ZERO } else { arrival.after(limits::COPY_DELAY) }
     }
 
     pub fn note_refusal(&mut self, now: Instant) {
@@ -115,12 +193,49 @@ pub struct Abandoned {
     /// When each one lapses, oldest first. It may have been taken already.
     order: VecDeque<(Instant, (Digest, u64))>,
     count: u64,
+    /// The start and the end of the last period in which this process has not run.
+    stall: Option<(Instant, Instant)>,
 }
 
 impl Abandoned {
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
+    }
+
+    /// Whether [`Abandoned::note_pause`] must be told that this process has run at these two times.
+    #[inline]
+    pub fn may_have_stalled(before: Instant, now: Instant) -> bool {
+        now >= before.after(limits::CLIENT_IMPATIENCE) && before > Instant::ZERO
+    }
+
+    /// Records that this process has not run from `before` until `now`, and had wanted to at `due`.
+    pub fn note_pause(&mut self, before: Instant, due: Instant, now: Instant) {
+        if now.since(due) >= limits::CLIENT_IMPATIENCE {
+            self.stall = Some((before, now));
+        }
+    }
+
+    /// Judges a client's departure. What is read soon after a stall may have arrived at any time in it.
+    pub fn judge(&self, Leaving { waiting_since, last_input, closed_at }: Leaving) -> Departure {
+        let is_long = |start: Instant, end: Instant| end.since(start) >= limits::CLIENT_IMPATIENCE;
+        let stall = self.stall.filter(|(_, end)| *end <= closed_at && !is_long(*end, closed_at));
+        if is_long(last_input, stall.map_or(closed_at, |(start, _)| start)) {
+            Departure::GaveUp
+        } else if stall.is_some() || is_long(waiting_since, closed_at) {
+            Departure::InDoubt
+        } else {
+            Departure::AtOnce
+        }
+    }
+
+    pub fn has(&self, user: &[u8], write: Digest) -> bool {
+        self.oldest(user, write).is_some()
+    }
+
+    fn oldest(&self, user: &[u8], write: Digest) -> Option<(Digest, u64)> {
+        let digest = write.with_bytes(user);
+        self.writes.range((digest, 0)..=(digest, u64::MAX)).next().copied()
     }
 
     pub fn add(&mut self, now: Instant, user: &[u8], write: Digest) {
@@ -133,9 +248,7 @@ impl Abandoned {
 
     /// Forgets one such write, and returns whether there was one.
     pub fn take(&mut self, user: &[u8], write: Digest) -> bool {
-        let digest = write.with_bytes(user);
-        let oldest = self.writes.range((digest, 0)..=(digest, u64::MAX)).next().copied();
-        oldest.is_some_and(|entry| self.writes.remove(&entry))
+        self.oldest(user, write).is_some_and(|entry| self.writes.remove(&entry))
     }
 
     /// Forgets the writes that have lapsed or exceed the limit.

@@ -26,7 +26,30 @@ pub(super) struct File {
 #[derive(Deserialize, Default)]
 #[serde(default, expecting = "a table")]
 pub(super) struct ClusterTable {
+    #[serde(deserialize_with = "node_tables")]
     pub(crate) node: Vec<Spanned<NodeTable>>,
+}
+
+/// Gives a single table, as `[cluster.node]` is, an error that names the remedy.
+fn node_tables<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<Spanned<NodeTable>>, D::Error> {
+    struct Tables;
+    impl<'de> Visitor<'de> for Tables {
+        type Value = Vec<Spanned<NodeTable>>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a list of tables: write [[cluster.node]] above each node")
+        }
+
+        fn visit_seq<A: serde::de::SeqAccess<'de>>(
+            self,
+            tables: A,
+        ) -> Result<Self::Value, A::Error> {
+            Vec::deserialize(serde::de::value::SeqAccessDeserializer::new(tables))
+        }
+    }
+    deserializer.deserialize_seq(Tables)
 }
 
 #[derive(Deserialize, Default)]

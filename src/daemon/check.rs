@@ -25,7 +25,8 @@ pub fn check(arguments: &NodeArguments) -> ExitCode {
         journal::check(&config)?;
         data_dir::check(arguments, &config)?;
         check_membership(&config)?;
-        raftkv_server::tls::ca_warning(&config).map_or(Ok(()), |problem| Err(anyhow!(problem)))?;
+        raftkv_server::tls::peer_problem(&config)
+            .map_or(Ok(()), |problem| Err(anyhow!(problem)))?;
         check_clients(&config).map(|()| config)
     });
     match checked {

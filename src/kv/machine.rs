@@ -536,6 +536,10 @@ impl StateMachine {
                 let successor = bytes[Store::FENCE_MARKER.len()..].try_into().ok();
                 successor.map(|it| self.store.fenced_for = Some(Lineage(u64::from_le_bytes(it))))
             }
+            Section::Sessions if bytes.starts_with(&Store::PAUSE_MARKER) => {
+                let until = bytes[Store::PAUSE_MARKER.len()..].try_into().ok();
+                until.map(|it| self.store.paused_until = ClusterTime(u64::from_le_bytes(it)))
+            }
             Section::Sessions => self.store.sessions.restore(bytes),
             Section::Leases => self.store.leases.restore(bytes),
         }

@@ -191,6 +191,8 @@ pub struct Server {
     is_asked_to_stop: bool,
     exporter: Option<otlp::Exporter>,
     certificates_stamp: security::Stamp,
+    /// That of the files whose refusal has been logged.
+    refused_stamp: Option<security::Stamp>,
     bootstrap_problem: Option<String>,
     member_note: member_note::MemberNote,
     panic_file: Option<PanicFile>,
@@ -324,6 +326,7 @@ impl Server {
             panic_file: Some(panic_file),
             copy_file: Some(copy_file),
             certificates_stamp: Default::default(),
+            refused_stamp: None,
             exporter: None,
         };
         // A vote can be requested before the first tick, and must carry the wall clock.

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use raftkv_base::limits;
@@ -46,9 +47,29 @@ impl Refusals {
 }
 
 impl Server {
+    /// Keeps the previous certificates if peers accept those, and would refuse the new ones.
     pub(super) fn load_certificates(&mut self, settings: &TlsSettings) -> Result<(), String> {
-        self.certificates_stamp = stamp(settings);
-        self.clients.tls = NodeTls::load(settings)?;
+        let (loaded_at, tls) = (stamp(settings), NodeTls::load(settings)?);
+        let problem_of =
+            |tls: &Option<Arc<NodeTls>>| tls.as_ref()?.peer_problem(self.node.settings());
+        let problem = problem_of(&tls);
+        let has_working = self.clients.tls.as_ref().is_some_and(|it| it.trust.is_some())
+            && problem_of(&self.clients.tls).is_none();
+        // A restart would load these files, so `status` judges them and not the ones in use.
+        let mut trust = tls.as_ref().and_then(|tls| tls.trust.clone());
+        if let Some(trust) =
+            trust.as_mut().filter(|it| problem.is_some() && !it.lacks_usage && it.accepts(it))
+        {
+            trust.issuers.clear();
+        }
+        let trust = trust.filter(|it| it.trusted.len() <= limits::REPORTED_CAS).map(Box::new);
+        self.handle(Input::Trusted { trust });
+        match problem {
+            Some(problem) if has_working => return Err(problem),
+            Some(problem) => log::error!("{problem}"),
+            None => {}
+        }
+        (self.clients.tls, self.certificates_stamp, self.refused_stamp) = (tls, loaded_at, None);
         self.peers.set_tls(self.clients.tls.clone(), self.now);
         if let Some(tls) =
             self.clients.tls.as_ref().filter(|tls| tls.expiry < self.clock.wall().0 / 1000)
@@ -57,14 +78,10 @@ impl Server {
                 if tls.is_ca_expiry { "CA in tls.ca_file" } else { "certificate in tls.cert_file" };
             log::error!("the {which} has expired");
         }
-        let trust = self.clients.tls.as_ref().and_then(|tls| tls.trust.clone());
-        trust.as_ref().and_then(tls::warning).inspect(|warning| log::error!("{warning}"));
-        let trust = trust.filter(|it| it.trusted.len() <= limits::REPORTED_CAS).map(Box::new);
-        self.handle(Input::Trusted { trust });
         Ok(())
     }
 
-    /// Picks up renewed files.
+    /// Picks up renewed files. It keeps trying those that it has refused, which may become valid.
     pub(super) fn watch_certificates(&mut self) {
         let Some(tls) =
             self.clients.tls.clone().filter(|tls| stamp(&tls.settings) != self.certificates_stamp)
@@ -73,7 +90,12 @@ impl Server {
         };
         match self.load_certificates(&tls.settings) {
             Ok(()) => log::info!("certificates reloaded"),
-            Err(problem) => log::warn!("keeping the previous certificates: {problem}"),
+            Err(problem) => {
+                let refused = Some(stamp(&tls.settings));
+                if std::mem::replace(&mut self.refused_stamp, refused) != refused {
+                    log::warn!("keeping the previous certificates: {problem}");
+                }
+            }
         }
     }
 

@@ -28,7 +28,7 @@ pub struct Admin {
     pub dry_run: bool,
 }
 
-/// A requested membership or leadership change.
+/// A requested change of the membership, of the leader, or of a pause.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AdminRequest {
     /// `RAFT ADD`: a new member, or one that lost its disk.
@@ -75,6 +75,11 @@ pub enum AdminRequest {
         /// The new leader, or `None` for the voter that can serve soonest.
         to: Option<ServerId>,
     },
+    /// `CLIENT PAUSE ... WRITE`, or `CLIENT UNPAUSE`.
+    Pause {
+        /// Its length, or `None` to end it.
+        ms: Option<u64>,
+    },
 }
 
 impl AdminRequest {
@@ -83,7 +88,10 @@ impl AdminRequest {
         match self {
             Self::Add { addresses, .. } => addresses.as_ref(),
             Self::Replace { addresses, .. } | Self::Move { addresses, .. } => Some(addresses),
-            Self::Remove { .. } | Self::Promote { .. } | Self::Transfer { .. } => None,
+            Self::Remove { .. }
+            | Self::Promote { .. }
+            | Self::Transfer { .. }
+            | Self::Pause { .. } => None,
         }
     }
 }

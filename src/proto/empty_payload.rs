@@ -22,6 +22,7 @@ const EVICTION: u8 = 8;
 const PASSWORD_REQUIRED: u8 = 9;
 const FENCE: u8 = 10;
 const LINEAGE: u8 = 11;
+const PAUSE: u8 = 12;
 
 #[derive(Debug)]
 pub enum EmptyPayload<'a> {
@@ -54,6 +55,8 @@ pub enum EmptyPayload<'a> {
     Fence(Lineage),
     /// The later entries are from this lineage, which is not a bootstrapped one. From set 10.
     Lineage(Lineage),
+    /// Leaders append no batch until this time, and leases do not age. From set 10.
+    Pause(ClusterTime),
 }
 
 /// A part of script outcomes that are too large for their batch's entry, and are logged before it.
@@ -88,6 +91,7 @@ impl EmptyPayload<'_> {
             Self::PasswordRequired => &[&[PASSWORD_REQUIRED]],
             Self::Fence(other) => &[&[FENCE], &other.0.to_le_bytes()],
             Self::Lineage(own) => &[&[LINEAGE], &own.0.to_le_bytes()],
+            Self::Pause(until) => &[&[PAUSE], &until.0.to_le_bytes()],
             Self::CacheKeys(keys) => &[&[CACHE_KEYS], &keys.encode()],
             Self::Eviction { chosen_at, keys } => {
                 &[&[EVICTION], &chosen_at.0.to_le_bytes(), &encode_args(*keys)]
@@ -112,6 +116,7 @@ impl EmptyPayload<'_> {
             PASSWORD_REQUIRED => EmptyPayload::PasswordRequired,
             FENCE => EmptyPayload::Fence(Lineage(number()?)),
             LINEAGE => EmptyPayload::Lineage(Lineage(number()?)),
+            PAUSE => EmptyPayload::Pause(ClusterTime(number()?)),
             CACHE_KEYS => return CacheKeys::decode(fields).map(EmptyPayload::CacheKeys),
             EVICTION => {
                 let chosen_at = Revision(number()?);

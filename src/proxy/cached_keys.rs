@@ -1,18 +1,17 @@
-//! The keys in the cache of a client that ignores "invalidate everything".
+//! The keys in the caches of clients that use tracking.
 //!
-//! Redis sends that message only for a flush, and Lettuce's `CacheFrontend` drops it. The proxy
-//! sends it at every failover, after which the new node tracks none of the client's keys, so that
-//! cache would stay stale for ever. For a Lettuce connection the proxy therefore remembers the keys
-//! that it has read, and invalidates them by name as well.
+//! Redis sends "invalidate everything" only for a flush, and libraries such as Lettuce and Redisson drop
+//! it. The proxy sends it at every failover, after which the new node tracks none of the client's keys,
+//! so such a cache would stay stale for ever. The proxy therefore remembers the keys that a client has
+//! read, and invalidates them by name as well.
 
-use std::cell::Cell;
-use std::collections::BTreeSet;
-use std::rc::Rc;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::{Rc, Weak};
 
 use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_commands::TABLE;
-use raftkv_commands::args::is;
 use raftkv_proto::reply::{push_bulk, push_count};
 use raftkv_proto::reply_decoder::Value;
 
@@ -21,13 +20,45 @@ use super::request::Command;
 
 const INVALIDATE: &[u8] = b">2\r\n$10\r\ninvalidate\r\n";
 
-/// The size of the keys of all connections.
-pub(super) type TotalBytes = Rc<Cell<usize>>;
+/// The keys of the connection that gets their invalidations. Others can redirect their tracking to it.
+pub(super) type SharedKeys = Rc<RefCell<CachedKeys>>;
+
+/// The cached keys of all connections.
+#[derive(Default, Debug)]
+pub(super) struct Caches {
+    pub(crate) total_bytes: Rc<Cell<usize>>,
+    /// The connections that have asked for their client ID, by that ID.
+    receivers: BTreeMap<i64, Weak<RefCell<CachedKeys>>>,
+    /// The number of receivers at which those that have left are removed.
+    sweep_at: usize,
+}
+
+impl Caches {
+    pub(crate) fn new_keys(&self) -> SharedKeys {
+        Rc::new(RefCell::new(CachedKeys { keys: BTreeSet::new(), total: self.total_bytes.clone() }))
+    }
+
+    pub(crate) fn add_receiver(&mut self, id: i64, keys: &SharedKeys) {
+        if self.receivers.len() >= self.sweep_at {
+            self.receivers.retain(|_, keys| keys.strong_count() > 0);
+            self.sweep_at = 2 * self.receivers.len() + 1;
+        }
+        self.receivers.insert(id, Rc::downgrade(keys));
+    }
+
+    pub(crate) fn receiver(&self, id: i64) -> Option<SharedKeys> {
+        self.receivers.get(&id)?.upgrade()
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.total_bytes.get() > scaled(limits::PROXY_CACHED_KEYS_BYTES)
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct CachedKeys {
     keys: BTreeSet<Vec<u8>>,
-    total: TotalBytes,
+    total: Rc<Cell<usize>>,
 }
 
 fn size(key: &[u8]) -> usize {
@@ -35,13 +66,6 @@ fn size(key: &[u8]) -> usize {
 }
 
 impl CachedKeys {
-    /// An empty set, if this `CLIENT SETINFO` names a library that needs one.
-    pub(crate) fn for_library(setinfo: &Command, total: &TotalBytes) -> Option<CachedKeys> {
-        let (attribute, name) = (setinfo.args().get(2)?, setinfo.args().get(3)?);
-        (is(attribute, "lib-name") && is(name.get(..7)?, "lettuce"))
-            .then(|| CachedKeys { keys: BTreeSet::new(), total: total.clone() })
-    }
-
     /// Adds the keys that a command reads.
     pub(crate) fn add(&mut self, command: &Command) {
         let Ok(spec) = TABLE.resolve(command.args()) else { return };
@@ -71,9 +95,9 @@ impl CachedKeys {
         self.invalidate_down_to(0, output);
     }
 
-    /// Invalidates keys of this connection while all connections together have too many.
-    pub(crate) fn enforce_limit(&mut self, output: &mut Vec<u8>) {
-        self.invalidate_down_to(scaled(limits::PROXY_CACHED_KEYS_BYTES), output);
+    /// Invalidates keys of this connection, until all connections together are well within the limit.
+    pub(crate) fn make_space(&mut self, output: &mut Vec<u8>) {
+        self.invalidate_down_to(scaled(limits::PROXY_CACHED_KEYS_BYTES) / 8 * 7, output);
     }
 
     fn invalidate_down_to(&mut self, total_bytes: usize, output: &mut Vec<u8>) {

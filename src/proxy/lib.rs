@@ -49,6 +49,7 @@ mod control;
 mod following;
 mod io;
 mod listening;
+mod lock_places;
 mod node;
 mod pool;
 mod request;
@@ -69,6 +70,7 @@ use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_base::testing::recount;
 use raftkv_base::types::Instant;
+use raftkv_commands::abandoned::Abandoned;
 use raftkv_commands::reserve::{Occupant, Place, Places, Source};
 
 /// What the operator chooses.
@@ -190,7 +192,8 @@ impl Proxy {
                 stop,
                 abandoned,
                 closures: Default::default(),
-                cached_bytes: Default::default(),
+                caches: Default::default(),
+                lock_places: Default::default(),
                 buffer_bytes: 0,
                 spare_buffers: Default::default(),
                 large_transfers: Vec::new(),
@@ -244,7 +247,7 @@ impl Proxy {
         let place =
             self.places.admit(socket.owner(), Source::default(), describe(&self.connections));
         if self.shared.stop.is_some() || place != Place::Ordinary {
-            self.shared.now = now;
+            self.set_time(now);
             self.update(socket.owner(), |it, _| it.set_in_reserve(place != Place::Ordinary));
         }
         if let Place::Reserved { displaced } = place {
@@ -252,6 +255,14 @@ impl Proxy {
             self.warn_of_limit(now);
         }
         socket
+    }
+
+    fn set_time(&mut self, now: Instant) {
+        let before = std::mem::replace(&mut self.shared.now, now);
+        if Abandoned::may_have_stalled(before, now) {
+            let due = self.deadline();
+            self.shared.abandoned.note_pause(before, due, now);
+        }
     }
 
     fn warn_of_limit(&mut self, now: Instant) {
@@ -269,7 +280,7 @@ impl Proxy {
 
     /// Bytes have arrived on a socket.
     pub fn receive(&mut self, now: Instant, socket: SocketId, bytes: &[u8]) {
-        self.shared.now = now;
+        self.set_time(now);
         if !self.update(socket.owner(), |it, shared| it.receive(shared, socket, bytes)) {
             let Shared { settings, io, cluster, .. } = &mut self.shared;
             let status = cluster.receive(settings, io, now, socket, bytes);
@@ -287,13 +298,13 @@ impl Proxy {
 
     /// The poll has shown that a client has closed its sending side. Some input may still be unread.
     pub fn closing(&mut self, now: Instant, client: SocketId) {
-        self.shared.now = now;
+        self.set_time(now);
         self.update(client.owner(), Connection::note_close);
     }
 
     /// The other side has closed its sending side of a socket. A client may still read replies.
     pub fn ended(&mut self, now: Instant, socket: SocketId) {
-        self.shared.now = now;
+        self.set_time(now);
         match socket.is_client() {
             true => _ = self.update(socket.owner(), Connection::end_input),
             false => self.lost(now, socket, "the node closed the connection"),
@@ -302,7 +313,7 @@ impl Proxy {
 
     /// A socket has failed, or could not be connected. The proxy will ask for it to be closed.
     pub fn lost(&mut self, now: Instant, socket: SocketId, cause: &str) {
-        self.shared.now = now;
+        self.set_time(now);
         if !self.update(socket.owner(), |it, shared| it.lose_socket(shared, socket, cause)) {
             self.shared.cluster.lost(&mut self.shared.io, now, socket, cause);
             self.follow_cluster();
@@ -318,7 +329,7 @@ impl Proxy {
 
     /// Records how much of a socket's output the kernel has not accepted yet.
     pub fn set_backlog(&mut self, now: Instant, socket: SocketId, bytes: usize) {
-        self.shared.now = now;
+        self.set_time(now);
         self.update(socket.owner(), |it, _| it.set_backlog(now, socket, bytes));
     }
 
@@ -334,7 +345,8 @@ impl Proxy {
     /// Handles the timers that are due. All input that had arrived by `read_at` has been passed in.
     /// A node's silence is measured up to then, or a stall of this process would count against it.
     pub fn tick(&mut self, read_at: Instant, now: Instant) {
-        (self.shared.read_at, self.shared.now) = (read_at, now);
+        self.set_time(now);
+        self.shared.read_at = read_at;
         self.shared.abandoned.expire(now);
         let Shared { settings, io, cluster, .. } = &mut self.shared;
         cluster.needs_history = self.listeners > 0;
@@ -392,7 +404,7 @@ impl Proxy {
     /// gets an error. The driver exits once [`Proxy::clients`] is 0, or soon after that time.
     pub fn stop(&mut self, now: Instant, patience: Duration) {
         let (since, until) = (now, now.after(patience));
-        self.shared.now = now;
+        self.set_time(now);
         if self.shared.stop.is_none() {
             self.connections.values_mut().for_each(|it| it.connection.begin_stop(&self.shared));
         }
@@ -494,7 +506,7 @@ impl Proxy {
             sum(|it| it.connection.is_listening().into()),
         );
         let cached_bytes = sum(|it| it.connection.cached_key_bytes());
-        recount::same("the size of the cached keys", shared.cached_bytes.get(), cached_bytes);
+        recount::same("the size of the cached keys", shared.caches.total_bytes.get(), cached_bytes);
         let transfers = sum(|it| it.connection.has_large_transfer().into());
         recount::same("the large transfers", shared.large_transfers.len(), transfers);
         recount::same(

@@ -46,8 +46,8 @@ pub(super) struct Setup {
     settings: BTreeMap<&'static str, Command>,
     /// Each `CLIENT TRACKING ON` since tracking was last off. They can add prefixes.
     tracking: Vec<Command>,
-    /// Tracking sends its invalidations to a client ID, which is valid on one node only.
-    redirects_tracking: bool,
+    /// The client ID to which tracking sends its invalidations. It is valid on one node only.
+    pub(crate) redirect: Option<i64>,
     /// A `CLIENT CACHING` that the next command uses up.
     caching: Option<Command>,
     pub(crate) listening: Listening,
@@ -86,6 +86,10 @@ impl Setup {
         !self.tracking.is_empty() || self.listening.receives_invalidations()
     }
 
+    pub(crate) fn is_tracking(&self) -> bool {
+        !self.tracking.is_empty()
+    }
+
     /// Whether the client expects pushes, and so needs a link even while it sends nothing.
     pub(crate) fn expects_pushes(&self) -> bool {
         !self.tracking.is_empty() || !self.listening.is_empty()
@@ -93,7 +97,7 @@ impl Setup {
 
     /// Why the connection must be closed if its link fails.
     pub(crate) fn obstacle(&self) -> Option<&'static str> {
-        let redirects = self.redirects_tracking || self.listening.receives_invalidations();
+        let redirects = self.redirect.is_some() || self.listening.receives_invalidations();
         self.obstacle.or(redirects.then_some("its tracking is redirected to a client ID"))
     }
 
@@ -254,10 +258,11 @@ impl Setup {
                 self.settings.insert(if is_name { "lib-name" } else { "lib-ver" }, command());
             }
             "client|tracking" if args.get(2).is_some_and(|it| is(it, "off")) => {
-                (self.tracking, self.redirects_tracking) = (Vec::new(), false);
+                (self.tracking, self.redirect) = (Vec::new(), None);
             }
             "client|tracking" => {
-                self.redirects_tracking |= args.iter().any(|it| is(it, "redirect"));
+                let id = args.iter().skip_while(|it| !is(it, "redirect")).nth(1);
+                self.redirect = id.and_then(parse_integer).or(self.redirect);
                 if self.tracking.last() != Some(&request.command) {
                     self.tracking.push(command());
                 }

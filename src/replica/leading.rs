@@ -21,6 +21,10 @@ pub(super) struct Leading {
     /// Whether it has appended that the default user needs a password.
     pub(crate) has_required_password: bool,
     pub(crate) has_logged_lineage: bool,
+    /// The end of the last pause in its log, once that is known.
+    pub(crate) paused_until: Option<raftkv_base::types::ClusterTime>,
+    /// Until when it accepts no batch, because a pause waits for the earlier ones.
+    pub(crate) drains_until: raftkv_base::types::Instant,
     /// The cluster in whose favour it has last appended a fence.
     pub(crate) fenced_for: Option<raftkv_base::types::Lineage>,
 }

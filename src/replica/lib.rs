@@ -62,6 +62,7 @@ mod memory_limit;
 mod notices;
 mod omissions;
 mod panics;
+mod pause;
 mod queues;
 mod refusal;
 mod reservations;
@@ -116,6 +117,8 @@ struct Monotone {
 /// The Raft log and the state machine built from it.
 #[derive(Debug)]
 pub struct Replica {
+    /// Whether a pause has kept this leader from appending a batch.
+    has_dropped_batch: bool,
     /// That of this node's cluster, which the node keeps current.
     pub lineage: raftkv_base::types::Lineage,
     id: ServerId,
@@ -157,6 +160,7 @@ impl Replica {
     pub fn new(raft: Raft, known_command_set: CommandSet) -> Replica {
         Replica {
             lineage: Default::default(),
+            has_dropped_batch: false,
             id: raft.id(),
             unapplied_set: Default::default(),
             raft,
@@ -391,7 +395,7 @@ impl Replica {
     /// refused.
     pub fn append_batch(&mut self, now: Instant, payload: Bytes) {
         self.log_lineage(now);
-        if !self.may_append() {
+        if !self.may_append() || self.is_paused(now) {
             return;
         }
         self.log_memory_limit(now);

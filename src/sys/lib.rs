@@ -29,6 +29,7 @@
 pub mod clock;
 #[cfg(feature = "server")]
 pub mod owner;
+pub mod pem;
 pub mod process;
 #[cfg(feature = "server")]
 pub mod service;

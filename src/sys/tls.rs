@@ -1,15 +1,14 @@
-//! Loading certificates, keys and passwords. Every error names its file.
+//! Loading certificates, keys and passwords. Every error names its file, and quotes no secret.
 
 use std::fmt::Display;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::text;
+use crate::{pem, text};
 
 pub fn named(path: &Path, problem: impl Display) -> String {
     format!("{}: {problem}", path.display())
@@ -22,30 +21,35 @@ pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 
 /// The contents of a password file, without trailing line breaks.
 pub fn read_password(path: &Path) -> Result<Vec<u8>, String> {
-    let mut password = text::read(path).map_err(|error| named(path, error))?;
+    let mut password = read_secret(path)?;
     while password.pop_if(|byte| matches!(byte, b'\n' | b'\r')).is_some() {}
     if password.is_empty() { Err(named(path, "the password is empty")) } else { Ok(password) }
 }
 
-pub fn read_pem<T: PemObject>(path: &Path, what: &str) -> Result<Vec<T>, String> {
-    let bytes = text::read(path).map_err(|error| named(path, error))?;
-    // Appending one file to another can leave a byte order mark, which would hide the next item.
-    let bytes = String::from_utf8_lossy(&bytes).replace('\u{feff}', "").into_bytes();
-    let refuse = |problem: String| named(path, text::explain(problem, &bytes));
-    let items: Vec<T> = T::pem_slice_iter(&bytes)
-        .collect::<Result<_, _>>()
-        .map_err(|error| refuse(error.to_string()))?;
-    if items.is_empty() {
-        Err(refuse(format!("contains no {what} in PEM format")))
-    } else {
-        Ok(items)
-    }
+/// The error for a name that leads to no file, if that name may be the secret that belongs in the file.
+pub fn missing_secret(name: &Path) -> Option<&'static str> {
+    const EXTENSIONS: [&str; 9] =
+        ["pem", "key", "crt", "cer", "cert", "txt", "pass", "password", "new"];
+    let is_path = name.parent().is_some_and(|dir| dir.parent().is_some() && dir.is_dir())
+        || name.extension().is_some_and(|it| EXTENSIONS.iter().any(|known| it == *known))
+        || name.ends_with("password");
+    (!is_path).then_some(
+        "expected the name of a file, but there is none with this name; it is not shown, because it \
+         may be the secret itself",
+    )
+}
+
+pub(crate) fn read_secret(path: &Path) -> Result<Vec<u8>, String> {
+    text::read(path).map_err(|error| match missing_secret(path).filter(|_| !path.exists()) {
+        Some(problem) => format!("a password, key or certificate: {problem}"),
+        None => named(path, error),
+    })
 }
 
 pub fn identity(
     [cert, key]: [&Path; 2],
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {
-    Ok((read_pem(cert, "certificate")?, read_pem(key, "unencrypted private key")?.remove(0)))
+    Ok((pem::read(cert, "certificate")?, pem::read(key, "unencrypted private key")?.remove(0)))
 }
 
 pub fn mismatch([cert, key]: [&Path; 2], error: &rustls::Error) -> String {
@@ -54,7 +58,7 @@ pub fn mismatch([cert, key]: [&Path; 2], error: &rustls::Error) -> String {
 
 pub fn roots(path: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
-    read_pem(path, "certificate")?
+    pem::read(path, "certificate")?
         .into_iter()
         .try_for_each(|ca| roots.add(ca))
         .map_err(|error| named(path, error))?;

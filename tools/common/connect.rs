@@ -81,7 +81,7 @@ pub struct ConnectArguments {
     user: Option<String>,
 
     /// The password; other users of this machine can see flags [env: RAFTKV_PASSWORD]
-    #[arg(short = 'a', long, alias = "pass")]
+    #[arg(short = 'a', long, alias = "pass", allow_hyphen_values = true)]
     password: Option<String>,
 
     /// Read the password from the terminal, or from the first line of stdin

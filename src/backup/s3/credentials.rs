@@ -5,17 +5,19 @@
 //! identity, usually the machine's role, which may have other permissions and keys.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use reqsign_aws_v4::{
     AssumeRoleCredentialProvider, AssumeRoleWithWebIdentityCredentialProvider, Credential,
     ECSCredentialProvider, EnvCredentialProvider, IMDSv2CredentialProvider,
     ProcessCredentialProvider, RequestSigner, SSOCredentialProvider, StaticCredentialProvider,
 };
-use reqsign_core::{Context, Error, Signer};
+use reqsign_core::time::Timestamp;
+use reqsign_core::{Context, Error, ProvideCredential, Signer};
 use ureq::http::Uri;
 
 use super::request::agent;
-use super::settings::{Section, Settings, host};
+use super::settings::{EMPTY, Section, Settings, host};
 use super::system::{Program, System, describe, variable};
 use crate::ErrorKind;
 
@@ -73,6 +75,7 @@ impl Source {
         name: &str,
         identity: impl Fn(&str) -> Option<String>,
     ) -> Result<Option<Source>, String> {
+        settings.check(name)?;
         let profile = settings.profile(name).unwrap_or_default();
         Ok(Some(if let Some(file) = identity(TOKEN_FILE) {
             Source::WebIdentity(identity("role_arn"), file, identity("role_session_name"))
@@ -87,6 +90,10 @@ impl Source {
             Source::Process(words.ok_or("credential_process has a quote that is not closed")?)
         } else if profile.contains_key(KEY_ID) {
             Source::Keys(name.to_owned())
+        } else if let Some((_, key)) = profile.iter().find(|(key, _)| key.starts_with(EMPTY)) {
+            return Err(format!(
+                "{key} in the profile \"{name}\" is empty; give it a value, or remove it"
+            ));
         } else {
             return Ok(None);
         }))
@@ -182,7 +189,7 @@ impl Source {
                 let url = settings.get("ec2_metadata_service_endpoint").unwrap_or(usual.into());
                 let provider =
                     IMDSv2CredentialProvider::new().with_endpoint(url.trim_end_matches('/'));
-                Signer::new(direct()?, provider, signer)
+                Signer::new(direct()?, Extended(provider), signer)
             }
         })
     }
@@ -219,6 +226,23 @@ impl Source {
             _ if error.is_retryable() => (ErrorKind::Unavailable, problem),
             _ => (ErrorKind::Refused, problem),
         }
+    }
+}
+
+/// While AWS cannot renew an instance's credentials, it keeps the old ones valid after their date.
+#[derive(Debug)]
+struct Extended(IMDSv2CredentialProvider);
+
+impl ProvideCredential for Extended {
+    type Credential = Credential;
+
+    async fn provide_credential(&self, context: &Context) -> Result<Option<Credential>, Error> {
+        let least = Timestamp::now() + Duration::from_mins(10);
+        let extend = |it: Credential| Credential {
+            expires_in: it.expires_in.map(|end| end.max(least)),
+            ..it
+        };
+        Ok(self.0.provide_credential(context).await?.map(extend))
     }
 }
 

@@ -16,6 +16,23 @@ pub(crate) type Section = BTreeMap<String, String>;
 /// By the words of each header.
 type File = BTreeMap<Vec<String>, Section>;
 
+/// The key under which a section has its first mistake. That matters only if the section is used.
+const PROBLEM: &str = "=";
+
+/// Precedes the key of a setting in [`IDENTITY`] that has no value.
+pub(crate) const EMPTY: &str = "empty=";
+
+/// The settings that choose a source of credentials. An empty one usually comes from a template whose
+/// variable was not set.
+const IDENTITY: [&str; 6] = [
+    "aws_access_key_id",
+    "credential_process",
+    "role_arn",
+    "web_identity_token_file",
+    "sso_account_id",
+    "sso_role_name",
+];
+
 /// The regions outside `amazonaws.com`, by their prefixes.
 const DOMAINS: [(&str, &str); 6] = [
     ("cn-", "amazonaws.com.cn"),
@@ -65,13 +82,21 @@ impl Settings {
         };
         let config = read("AWS_CONFIG_FILE", "~/.aws/config")?;
         let credentials = read("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")?;
-        let name = variable("AWS_DEFAULT_PROFILE").or_else(|| variable("AWS_PROFILE"));
-        Ok(Settings { name: name.unwrap_or("default".into()), config, credentials, unreadable })
+        let name = variable("AWS_PROFILE").or_else(|| variable("AWS_DEFAULT_PROFILE"));
+        let settings =
+            Settings { name: name.unwrap_or("default".into()), config, credentials, unreadable };
+        settings.check(&settings.name).map(|()| settings)
+    }
+
+    /// Fails if a profile has a mistake that would hide one of its settings.
+    pub(crate) fn check(&self, name: &str) -> Result<(), String> {
+        let problem = self.profile(name).and_then(|mut it| it.remove(PROBLEM));
+        problem.map_or(Ok(()), |problem| Err(format!("the profile \"{name}\": {problem}")))
     }
 
     /// A profile's section in the credentials file.
     pub(crate) fn credentials(&self, name: &str) -> Option<&Section> {
-        self.credentials.get(&shlex::split(name)?)
+        self.credentials.get(&words(name))
     }
 
     /// A profile's settings from both files.
@@ -134,6 +159,11 @@ pub(crate) fn host(service: &str, region: &str) -> String {
     format!("{service}.{region}.{}", domain.map_or("amazonaws.com", |(_, domain)| domain))
 }
 
+/// The words of a header. One with an open quote is a single word.
+fn words(header: &str) -> Vec<String> {
+    shlex::split(header).unwrap_or_else(|| vec![header.to_owned()])
+}
+
 /// An error does not repeat its line, which may hold a secret.
 fn parse(text: &str) -> Result<File, String> {
     let (mut file, mut header) = (File::new(), None);
@@ -150,22 +180,30 @@ fn parse(text: &str) -> Result<File, String> {
             if name == "DEFAULT" {
                 return Err(format!("line {number}: [DEFAULT] is not supported; write [default]"));
             }
-            (header, parent) = (shlex::split(name), None);
-            file.entry(header.clone().ok_or_else(invalid)?).or_default();
+            (header, parent) = (Some(words(name)), None);
+            file.entry(words(name)).or_default();
             continue;
         }
         parent.take_if(|(_, above)| indentation <= *above);
         let section = header.as_ref().and_then(|it| file.get_mut(it)).ok_or_else(invalid)?;
-        let (key, value) = content.split_once(['=', ':']).ok_or_else(invalid)?;
-        let key = key.trim().to_lowercase();
+        let setting = content.split_once(['=', ':']);
+        if parent.as_ref().is_some_and(|(name, _)| setting.is_none() || section.contains_key(name))
+        {
+            let problem = format!("line {number} is indented further than the setting above it");
+            section.entry(PROBLEM.to_owned()).or_insert(problem);
+            continue;
+        }
+        let (key, value) = setting.ok_or_else(invalid)?;
+        let (key, value) = (key.trim().to_lowercase(), value.trim());
         let key = match &parent {
-            Some((name, _)) if section.contains_key(name) => {
-                return Err(format!("line {number} is indented further than the setting above it"));
-            }
             Some((name, _)) => format!("{name}.{key}"),
             None => parent.insert((key, indentation)).0.clone(),
         };
-        section.extend(Some((key, value.trim().to_owned())).filter(|(_, it)| !it.is_empty()));
+        if !value.is_empty() {
+            section.insert(key, value.to_owned());
+        } else if IDENTITY.contains(&&*key) {
+            section.insert(format!("{EMPTY}{key}"), key);
+        }
     }
     Ok(file)
 }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore, StreamOwned};
@@ -25,9 +24,8 @@ pub(crate) struct Tls(Arc<ClientConfig>);
 impl Tls {
     pub(crate) fn new(ca_bundle: Option<String>) -> Result<Tls, String> {
         let trusted = match ca_bundle {
-            Some(file) => CertificateDer::pem_file_iter(&file)
-                .and_then(Iterator::collect)
-                .map_err(|error| format!("AWS_CA_BUNDLE ({file}): {error}"))?,
+            Some(file) => raftkv_sys::pem::read(file.as_ref(), "certificate")
+                .map_err(|error| format!("AWS_CA_BUNDLE: {error}"))?,
             None => rustls_native_certs::load_native_certs().certs,
         };
         let (provider, mut roots) = (raftkv_sys::tls::provider(), RootCertStore::empty());

@@ -57,8 +57,11 @@ pub const POOLED_REPLIES_IDLE_MS: u64 = 120_000;
 /// If the cached replies of pooled sessions take this much, an idle leader logs the time to free them.
 pub const POOLED_IDLE_BYTES: usize = 1024 * 1024;
 
-/// A client that leaves with unanswered commands this long after its last input has given up on them.
+/// A client that leaves after it has waited this long for a reply may resend its commands.
 pub const CLIENT_IMPATIENCE: Duration = Duration::from_millis(200);
+
+/// A write that looks like a resend is refused only after this time, because its client may not wait.
+pub const COPY_DELAY: Duration = Duration::from_millis(100);
 
 /// How long the writes of such clients are remembered, and how many. The oldest are forgotten first.
 pub const ABANDONED_WRITE_LIFETIME: Duration = Duration::from_secs(60);

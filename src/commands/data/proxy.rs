@@ -76,6 +76,11 @@ const SUBCOMMANDS: &[Spec] = &[
         "Shorten the timeout of the next blocking command",
         help::OK,
     ),
+    internal("proxy|queued", 3, Node).marked(Trait::NeedsNoLogin).marked(Trait::IgnoresStore).doc(
+        "milliseconds",
+        "Give the next lock waiter the place that it had on another node",
+        help::OK,
+    ),
     internal("proxy|open", 2, Write(277, SET_5))
         .marked(Trait::Allocates)
         .marked(Trait::ManagesSessions)

@@ -54,14 +54,15 @@ pub(crate) const PAUSE: Spec = Spec::new("client|pause", -3, Node)
     .group(Group::Connection)
     .with(&[Flags::LOCAL, Flags::ADMIN])
     .doc(
-        "timeout [WRITE | ALL]",
-        "Stop processing commands from clients of this node for some time",
+        "timeout [WRITE | ALL] [NODE SELF]",
+        "Hold the cluster's writes, or all commands of this node's clients, for some time",
         help::OK,
     )
     .since("3.0.0")
     .errors("`ERR timeout is negative`, `ERR CLIENT PAUSE mode must be WRITE or ALL`")
     .differs(
-        "Affects only this node's clients; keys continue to expire. A packet that contains a write \
+        "`WRITE` needs a majority, lasts through elections and extends leases; it is refused in a \
+         transaction. `ALL` and `NODE SELF` affect only this node's clients. Keys continue to expire. A packet that contains a write \
          is held in full. `AUTH`, `SELECT`, `RAFT REPORT` and `CLIENT UNPAUSE` are not held.",
     );
 
@@ -309,15 +310,25 @@ pub enum Paused {
 ///
 /// # Errors
 /// Fails on an invalid timeout or mode.
-pub fn pause(args: Args<'_>) -> Result<(u64, Paused), CommandError> {
-    let whom = match (args.len(), args.get(3)) {
+pub fn pause(args: Args<'_>) -> Result<Pause, CommandError> {
+    let is_own = args.len() > 4 && matches!(split_nodes(args), Ok((_, Some(Nodes::Own))));
+    let mode = match (args.len() - 2 * usize::from(is_own), args.get(3)) {
         (3, _) => Paused::All,
         (4, Some(word)) if is(word, "all") => Paused::All,
         (4, Some(word)) if is(word, "write") => Paused::Writes,
         (4, _) => return Err(CommandError::PauseMode),
         _ => return Err(CommandError::subcommand_syntax(args, "CLIENT")),
     };
-    Ok((timeout_ms(args.get(2).and_then(parse_integer))?, whom))
+    let ms = timeout_ms(args.get(2).and_then(parse_integer))?;
+    Ok(Pause { ms, mode, covers_cluster: mode == Paused::Writes && !is_own })
+}
+
+/// What CLIENT PAUSE asks for.
+#[derive(Clone, Copy, Debug)]
+pub struct Pause {
+    pub ms: u64,
+    pub mode: Paused,
+    pub covers_cluster: bool,
 }
 
 /// Which replies a connection gets.

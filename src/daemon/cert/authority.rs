@@ -52,8 +52,9 @@ impl Authority {
     /// Loads the CA. During a rotation the file has two certificates, and the key selects one.
     pub fn open(path: &Path, lifetime: Lifetime) -> Result<Authority> {
         let key_path = path.with_extension("key");
-        let key = read_to_string(&key_path).map_err(anyhow::Error::from);
-        let key = key.and_then(|text| Ok(KeyPair::from_pem(&text)?));
+        let keys = raftkv_sys::pem::read(&key_path, "unencrypted private key");
+        let key: rustls::pki_types::PrivateKeyDer<'_> = keys.map_err(anyhow::Error::msg)?.remove(0);
+        let key = KeyPair::try_from(&key);
         let key = key.with_context(|| key_path.display().to_string())?;
         let has_key = |it: &Certificate| {
             *it.fields().public_key().subject_public_key.data == *key.der_bytes()

@@ -5,9 +5,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use raftkv_sys::text::read_to_string;
+use raftkv_sys::pem;
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
@@ -20,24 +19,17 @@ pub struct Certificate(CertificateDer<'static>);
 impl Certificate {
     /// All certificates in a PEM file.
     pub fn read_all(path: &Path) -> Result<Vec<Certificate>> {
-        let read = || -> Result<Vec<Certificate>> {
-            let text = read_to_string(path)?;
-            let blocks = CertificateDer::pem_slice_iter(text.as_bytes());
-            blocks
-                .map(|der| {
-                    let der = der?;
-                    x509_parser::parse_x509_certificate(&der)?;
-                    Ok(Certificate(der))
-                })
-                .collect()
+        let parse = |der: CertificateDer<'static>| {
+            x509_parser::parse_x509_certificate(&der)
+                .with_context(|| path.display().to_string())?;
+            Ok(Certificate(der))
         };
-        read().with_context(|| path.display().to_string())
+        pem::read(path, "certificate").map_err(anyhow::Error::msg)?.into_iter().map(parse).collect()
     }
 
     /// The first certificate in a PEM file. Any others are intermediates.
     pub fn read(path: &Path) -> Result<Certificate> {
-        let first = Certificate::read_all(path)?.into_iter().next();
-        first.with_context(|| format!("{}: contains no certificate in PEM format", path.display()))
+        Ok(Certificate::read_all(path)?.remove(0))
     }
 
     pub fn der(&self) -> &CertificateDer<'static> {

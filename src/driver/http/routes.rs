@@ -437,7 +437,10 @@ fn put(
     let mut command = HttpCommand::new(Shape::Put(key.to_vec()), &[b"SET", key]);
     let mut ttl_ms = query.number("ttl_ms", TTLS_MS)?;
     let mut lease = query.take("lease");
-    if query.flag("raw")? {
+    let kind = request.header("content-type").and_then(|it| it.split(|byte| *byte == b';').next());
+    if query.flag("raw")?
+        || kind.is_some_and(|it| it.trim_ascii().eq_ignore_ascii_case(b"application/octet-stream"))
+    {
         command.push(&[&request.body]);
     } else {
         let body: Put = json::parse(&request.body, EXPECTED)?;

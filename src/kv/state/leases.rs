@@ -405,8 +405,14 @@ impl Store {
             // The same leader resumes after a pause or a stalled disk.
             (_, false, _) => (last_entry.plus_ms(tick_ms), limits::LEASE_OUTAGE_MS),
         };
-        let outage_ms = entry.time.0.saturating_sub(since.0);
-        if outage_ms < min_outage_ms || is_on(Mutation::LeaseCountsOutage) {
+        let outage_ms =
+            Some(entry.time.0.saturating_sub(since.0)).filter(|it| *it >= min_outage_ms);
+        let paused_ms = self.paused_until.min(entry.time).0.saturating_sub(last_entry.0);
+        let (since, outage_ms) = match outage_ms.unwrap_or(0) {
+            outage_ms if paused_ms == 0 => (since, outage_ms),
+            outage_ms => (last_entry, (paused_ms + outage_ms).min(entry.time.0 - last_entry.0)),
+        };
+        if outage_ms == 0 || is_on(Mutation::LeaseCountsOutage) {
             return;
         }
         let live = self.leases.table.iter().filter(|(_, lease)| lease.deadline > since);

@@ -25,5 +25,6 @@ pub(super) mod sections;
 pub(crate) mod sessions;
 pub(super) mod staged;
 pub mod store;
+pub mod stream_ends;
 pub mod uploads;
 pub mod user;

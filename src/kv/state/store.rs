@@ -93,6 +93,9 @@ pub struct Store {
     /// The revision after which it has started, or continued as a clone. A snapshot does not need it,
     /// because the history then starts later.
     first_revision: Revision,
+    stream_ends: super::stream_ends::StreamEnds,
+    /// Until when `CLIENT PAUSE` holds the cluster's writes.
+    pub(crate) paused_until: ClusterTime,
     /// The size of all keys and values, plus the key copies in `deadlines`.
     content_bytes: usize,
     /// The snapshot in progress. It must be notified of every record that is changed or removed.
@@ -182,6 +185,7 @@ impl Store {
         self.advance_clock(entry.time);
         self.wall_offset.apply(entry);
         match EmptyPayload::of(entry) {
+            Some(EmptyPayload::Pause(until)) => self.paused_until = until,
             Some(EmptyPayload::PasswordRequired) => self.require_password(),
             Some(EmptyPayload::Fence(other)) if self.unfenced_from != Some(other) => {
                 self.fenced_for.get_or_insert(other);
@@ -313,6 +317,13 @@ impl Store {
     pub(crate) fn take_revision(&mut self) -> Revision {
         self.revision = self.revision.next();
         self.revision
+    }
+
+    /// Records that a stream gets an entry after the ID `last`, unless this is a trial.
+    pub(crate) fn note_stream_end(&mut self, key: &[u8], last: u128) {
+        if self.undo.is_none() {
+            self.stream_ends.note_addition((self.scope().database, key), self.clock, last);
+        }
     }
 
     pub(crate) fn first_revision(&self) -> Revision {

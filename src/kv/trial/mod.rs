@@ -103,7 +103,12 @@ pub fn is_replayable(entry: &Entry) -> bool {
         _ if changes_users(entry) => false,
         EntryKind::Empty => !matches!(
             EmptyPayload::of(entry),
-            Some(EmptyPayload::Part(_) | EmptyPayload::CacheKeys(_) | EmptyPayload::Lineage(_))
+            Some(
+                EmptyPayload::Part(_)
+                    | EmptyPayload::CacheKeys(_)
+                    | EmptyPayload::Lineage(_)
+                    | EmptyPayload::Pause(_)
+            )
         ),
         EntryKind::Batch => {
             !matches!(upload_step(entry), Some(UploadStep::Run { .. } | UploadStep::Limit(_)))

@@ -252,13 +252,17 @@ impl ProxyServer {
             token => {
                 let id = SocketId(token as u64);
                 let Some(socket) = self.sockets.get_mut(&id) else { return };
-                if socket.note(event) {
-                    self.readable.push_back(id);
+                let is_leaving = event.is_read_closed() && id.is_client();
+                match socket.note(event) {
+                    // Its last commands must be known before their resend is read.
+                    true if is_leaving => self.readable.push_front(id),
+                    true => self.readable.push_back(id),
+                    false => {}
                 }
                 if socket.wants_flush() {
                     self.unflushed.push(id);
                 }
-                if event.is_read_closed() && id.is_client() {
+                if is_leaving {
                     self.proxy.closing(now, id);
                 }
             }

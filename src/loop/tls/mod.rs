@@ -7,5 +7,4 @@ mod trust;
 pub(crate) use node::{NodeTls, common_name, is_server_certificate, is_valid_for};
 pub use node::{load_secrets, locate, login_flags};
 pub use transport::Transport;
-pub use trust::ca_warning;
-pub(crate) use trust::warning;
+pub use trust::peer_problem;

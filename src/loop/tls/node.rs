@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use raftkv_config::{ClientCertificates, PasswordHash, Settings, TlsMode, TlsSettings};
 use raftkv_proto::trust::Trust;
-use raftkv_sys::text;
 use raftkv_sys::tls::{
-    connector, identity, mismatch, named, provider, read_password, read_pem, roots, server_name,
+    connector, identity, mismatch, missing_secret, named, provider, read_password, roots,
+    server_name,
 };
+use raftkv_sys::{pem, text};
 use rustls::pki_types::CertificateDer;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, ServerConfig};
@@ -69,7 +70,7 @@ impl NodeTls {
         };
         let (own, ca) = ([cert, key].map(Path::new), settings.ca_file.as_deref().map(Path::new));
         let chain = identity(own)?.0;
-        let cas = ca.map(|ca| read_pem(ca, "certificate")).transpose()?;
+        let cas = ca.map(|ca| pem::read(ca, "certificate")).transpose()?;
         let (expiry, is_ca_expiry) =
             super::trust::expiry(cas.as_deref().unwrap_or_default(), &chain);
         Ok(Some(Arc::new(NodeTls {
@@ -102,17 +103,21 @@ pub fn load_secrets(settings: &mut Settings, base: &Path) -> Result<(), String> 
             ));
         }
     }
-    for file in [
-        &mut tls.cert_file,
-        &mut tls.key_file,
-        &mut tls.ca_file,
-        &mut auth.password_file,
-        &mut auth.recovery_password_file,
-    ]
-    .into_iter()
-    .flatten()
-    {
-        *file = locate(base, file).display().to_string();
+    for (key, file) in [
+        ("tls.cert_file", &mut tls.cert_file),
+        ("tls.key_file", &mut tls.key_file),
+        ("tls.ca_file", &mut tls.ca_file),
+        ("auth.password_file", &mut auth.password_file),
+        ("auth.recovery_password_file", &mut auth.recovery_password_file),
+    ] {
+        let Some(file) = file else { continue };
+        let path = locate(base, file);
+        if let Some(problem) =
+            missing_secret(&text::expand_home(file.as_ref())).filter(|_| !path.exists())
+        {
+            return Err(format!("{key}: {problem}"));
+        }
+        *file = path.display().to_string();
     }
     auth.password = load_password("auth.password_file", auth.password_file.as_deref())?;
     auth.recovery_password =

@@ -1,11 +1,11 @@
-//! Finds the CAs that have issued a node's certificate.
+//! Finds the CAs that have issued a node's certificate, and whether its peers would accept it.
 
 use raftkv_config::Settings;
 use raftkv_proto::trust::Trust;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, RootCertStore};
+use rustls::{CertificateError, ClientConnection, Connection, RootCertStore, ServerConnection};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 
@@ -70,19 +70,52 @@ pub(super) fn describe(cas: &[CertificateDer<'_>], chain: &[CertificateDer<'_>])
     }
 }
 
-/// A warning if a node with the same `tls.ca_file` would refuse this node's certificate.
-pub fn ca_warning(settings: &Settings) -> Option<&'static str> {
-    warning(NodeTls::load(&settings.tls).ok()??.trust.as_ref()?)
+/// Why a node with the same `tls.ca_file` would refuse this node's certificate.
+pub fn peer_problem(settings: &Settings) -> Option<String> {
+    NodeTls::load(&settings.tls).ok()??.peer_problem(settings)
 }
 
-/// The same for files that have been loaded.
-pub(crate) fn warning(trust: &Trust) -> Option<&'static str> {
-    if trust.lacks_usage {
-        return Some(Trust::USAGE_RULE);
+impl NodeTls {
+    /// See [`peer_problem`]. The handshake decides, and the usual mistakes get their own advice.
+    pub(crate) fn peer_problem(&self, settings: &Settings) -> Option<String> {
+        let trust = self.trust.as_ref()?;
+        if trust.lacks_usage {
+            return Some(Trust::USAGE_RULE.to_owned());
+        }
+        if !trust.accepts(trust) {
+            return Some(
+                "no CA in tls.ca_file has issued tls.cert_file, so new connections between nodes will \
+                 fail; to change the CA, append the new one and keep the old one until every node has \
+                 a new certificate"
+                    .to_owned(),
+            );
+        }
+        let address = &settings.own().peer;
+        let error =
+            self.meet_itself(address).err().filter(|_| !settings.would_bootstrap_alone())?;
+        Some(format!(
+            "the other nodes would refuse tls.cert_file at the peer address {address}: {error}"
+        ))
     }
-    (!trust.accepts(trust)).then_some(
-        "no CA in tls.ca_file has issued tls.cert_file, so new connections between nodes will fail; \
-         to change the CA, append the new one and keep the old one until every node has a new \
-         certificate",
-    )
+
+    /// Runs a handshake in memory, between this node and itself at `address`.
+    fn meet_itself(&self, address: &str) -> Result<(), Box<dyn std::error::Error>> {
+        let Some(to_peers) = self.to_peers.clone() else { return Ok(()) };
+        let client = ClientConnection::new(to_peers, raftkv_sys::tls::server_name(address)?)?;
+        let server = ServerConnection::new(self.for_peers.clone())?;
+        let mut sides = [Connection::from(client), server.into()];
+        while sides[0].wants_write() {
+            let mut bytes = Vec::new();
+            sides[0].write_tls(&mut bytes)?;
+            let mut rest = &bytes[..];
+            while !rest.is_empty() {
+                sides[1].read_tls(&mut rest)?;
+                sides[1].process_new_packets()?;
+            }
+            if !sides[0].wants_write() {
+                sides.swap(0, 1);
+            }
+        }
+        Ok(())
+    }
 }

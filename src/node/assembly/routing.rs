@@ -54,6 +54,11 @@ impl Node {
         if self.has_lost_files() && lost_files::ignores(&input) {
             return;
         }
+        let before = std::mem::replace(&mut self.backend.clients.now, now);
+        if raftkv_commands::abandoned::Abandoned::may_have_stalled(before, now) {
+            let due = self.deadline(before);
+            self.backend.clients.abandoned.note_pause(before, due, now);
+        }
         match input {
             Input::Tick { wall } => {
                 self.backend.replica.raft_mut().tick(now, wall);

@@ -53,6 +53,7 @@ impl Node {
     /// parked `EXEC` must see its watches invalidated first. All of these may add writes and reads,
     /// so this precedes [`Self::submit_requests`].
     fn resume_clients(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        self.frontend.follow_pause(&mut self.backend, now);
         self.frontend.release_reads(&mut self.backend, now, effects);
         self.check_absent_watches();
         let is_stopping = self.stopping.has_begun();
@@ -66,7 +67,6 @@ impl Node {
             is_stopping,
             effects,
         );
-        self.backend.adopt_unstored_events();
         self.frontend.run_scheduled(&mut self.backend, now, effects);
         self.frontend.data.advance_listings(&mut self.backend, now, effects);
         let Backend { subscriptions, config, clients, .. } = &mut self.backend;
@@ -206,7 +206,6 @@ impl Node {
         report_scripts(&mut self.backend, now, effects);
         notes::announce_audience(&mut self.backend, effects);
         self.backend.clients.prevent_resends(effects);
-        self.backend.adopt_unstored_events();
         self.backend.notices.append(&mut self.backend.clients.notices);
         self.review_shortages(now);
         self.backend.clients.end_turn();

@@ -73,12 +73,9 @@ impl Clients {
         if origin.scope.is_chained && self.takes_back(origin, &reply, effects) {
             return;
         }
-        let turn = self.turn;
+        let (turn, now) = (self.turn, self.now);
         if let Reply::Error(error) = &mut reply {
-            match self.settles_locally(origin, error) {
-                true => reply = Reply::OK,
-                false => self.finish_error(origin, error),
-            }
+            self.finish_error(origin, error);
         }
         self.audit.answered(origin, &reply);
         let guarded = self.get(origin.client).and_then(|client| client.guarded_exec);
@@ -100,6 +97,7 @@ impl Clients {
         }
         if client.outbox.left_in != turn {
             (client.outbox.left_in, client.outbox.left_bytes) = (turn, 0);
+            client.burst.waiting_since = now;
         }
         if client.outbox.held_bytes + client.outbox.left_bytes > scaled(limits::CLIENT_OUTPUT_BYTES)
         {

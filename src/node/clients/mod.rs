@@ -9,7 +9,6 @@ mod audit;
 mod blocks;
 mod chain;
 pub(crate) mod guard;
-mod keyspace_events;
 mod large_output;
 mod large_pops;
 mod links;
@@ -29,7 +28,6 @@ use std::net::SocketAddr;
 
 use absent_keys::AbsentKeys;
 use bytes::Bytes;
-pub(crate) use keyspace_events::StoringEvents;
 use large_output::LargeOutput;
 use large_pops::LargePops;
 pub(crate) use large_pops::large_pop_bytes;
@@ -39,13 +37,12 @@ use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_base::types::{ClientId, Instant, LogIndex};
 use raftkv_commands::Scope;
-use raftkv_commands::abandoned::{Abandoned, Answered, Digest};
+use raftkv_commands::abandoned::{Abandoned, Answered, Departure, Digest, Digester};
 use raftkv_config::Settings;
 use raftkv_kv::acl::Proof;
 use raftkv_kv::dispatch::ConnectionSettings;
 use raftkv_kv::state::history::Position;
 use raftkv_proto::address::is_local;
-use raftkv_proto::notify::NotifyFlags;
 use raftkv_proto::proxy::LinkName;
 use raftkv_proto::reply::{Protocol, Reply};
 use raftkv_replica::Notices;
@@ -119,8 +116,8 @@ pub(crate) struct Client {
     pub(crate) link: Option<Box<links::Link>>,
     /// How long its next blocking command has already waited on other nodes.
     pub(crate) waited_ms: u64,
-    /// Its last `CONFIG SET` that went into the log, with the keyspace events that it sets.
-    pub(crate) storing_events: Option<StoringEvents>,
+    /// The same for `PROXY QUEUED`, which does not shorten the timeout.
+    pub(crate) queued_ms: u64,
     pub(crate) source: Source,
     /// The common name of its verified certificate.
     pub(crate) certificate: Option<Box<[u8]>>,
@@ -178,7 +175,13 @@ pub(crate) struct Burst {
     /// The slots and digests of the last ones that a resend must not repeat, and the earlier ones.
     digests: VecDeque<(u64, Digest)>,
     answered: Answered,
-    has_given_up: bool,
+    /// Since when it has had an unanswered command, and has got no reply.
+    waiting_since: Instant,
+    /// When its last command was read. Unlike the client's activity, routing does not change this.
+    last_input: Instant,
+    departure: Departure,
+    /// Follows the commands that still arrive after a departure that is in doubt.
+    digester: Option<Box<Digester>>,
     /// More of this burst waits in the socket, so it continues even if all replies have left.
     is_throttled: bool,
     /// When that was last the case.
@@ -223,6 +226,12 @@ pub(crate) struct Clients {
     pub(crate) stats: stats::CommandStats,
     pub(crate) audit: audit::Audit,
     pub(crate) abandoned: Abandoned,
+    /// See [`Clients::resume_copy`].
+    pub(crate) resumed_copies: Vec<ClientId>,
+    /// The time of the node's last input.
+    pub(crate) now: Instant,
+    /// Whether a client's [`Burst::digester`] may be needed for the next batch.
+    has_late_commands: bool,
     departed: BTreeMap<ClientId, retries::Departed>,
     pub(crate) hits: shortages::Hits,
     /// This turn's reads that have themselves taken long, for the slow log.
@@ -233,8 +242,6 @@ pub(crate) struct Clients {
     pub(crate) logins: BTreeSet<ClientId>,
     /// Log lines about clients that were disconnected.
     pub(crate) notices: Notices,
-    /// The value of a `CONFIG SET` that could not be replicated, until the node adopts it.
-    pub(crate) unstored_events: Option<NotifyFlags>,
     /// The path of the Unix socket. It has no spaces, which separate the fields of `CLIENT LIST`.
     unix_socket: String,
 }
@@ -301,7 +308,7 @@ impl Clients {
             is_proxied: false,
             link: None,
             waited_ms: 0,
-            storing_events: None,
+            queued_ms: 0,
             is_half_closed: false,
             is_unsubscribing: false,
             scripts: ScriptWindow::default(),

@@ -9,15 +9,16 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raftkv_base::limits;
 use raftkv_base::types::{ClientId, Instant};
-use raftkv_commands::abandoned::{Digest, RESENT};
-use raftkv_commands::{Group, Spec};
+use raftkv_commands::abandoned::{Departure, Digest, Digester, Leaving, RESENT};
+use raftkv_commands::server::clients::reply_mode;
+use raftkv_commands::{Group, Spec, TABLE};
 use raftkv_proto::args::Args;
 use raftkv_proto::reply::Reply;
 
 use super::{Clients, Origin, Slot};
 use crate::effect::Effect;
+use crate::requests::{Request, Requests};
 
 /// Flow control holds a bulk load back at least this often, because it does so once per commit.
 const RECENTLY: Duration = Duration::from_millis(500);
@@ -70,7 +71,9 @@ impl Clients {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let Some(client) = self.find(origin.client) else { return false };
-        if client.is_http || origin.scope.may_block {
+        let is_silent =
+            matches!(client.outbox.slot(origin), Some(Slot::Command { is_silent: true, .. }));
+        if client.is_http || origin.scope.may_block || is_silent {
             return false;
         }
         let write = commands.into_iter().fold(Digest::start(origin.scope.database), Digest::with);
@@ -81,7 +84,9 @@ impl Clients {
             burst.answered.push(old, depth);
         }
         burst.digests.push_back((origin.slot, write));
-        let is_resend = !self.abandoned.is_empty() && self.take_abandoned(origin.client, write);
+        let is_resend = !client.is_half_closed
+            && !self.abandoned.is_empty()
+            && self.take_abandoned(origin.client, write);
         if is_resend {
             let client = self.find(origin.client).expect("it is connected");
             client.burst.answered.note_refusal(now);
@@ -89,6 +94,24 @@ impl Clients {
             self.answer(origin, Reply::Error(RESENT.into()), effects);
         }
         is_resend
+    }
+
+    /// When this command may be refused, if it repeats an abandoned write and its client may not wait.
+    #[cold]
+    pub(crate) fn holds_copy(
+        &self,
+        now: Instant,
+        id: ClientId,
+        (command, args): (&Spec, Args<'_>),
+    ) -> Option<Instant> {
+        let client =
+            self.get(id).filter(|it| !(it.is_half_closed || it.is_http || it.is_proxied))?;
+        let until = client.burst.answered.refuses_at(client.burst.waiting_since);
+        if now >= until || client.block.transaction.is_some() != (command.name == "exec") {
+            return None;
+        }
+        let write = client.digester().add(command, args, None)?;
+        self.abandoned.has(client.login.user().as_bytes(), write).then_some(until)
     }
 
     #[cold]
@@ -104,7 +127,7 @@ impl Clients {
         burst.writes -= 1;
         let place = burst.digests.binary_search_by_key(&origin.slot, |(slot, _)| *slot);
         let write = place.ok().and_then(|place| burst.digests.remove(place));
-        if let Some((_, write)) = write.filter(|_| burst.has_given_up) {
+        if let Some((_, write)) = write.filter(|_| burst.departure != Departure::AtOnce) {
             self.take_abandoned(origin.client, write);
         }
     }
@@ -122,7 +145,9 @@ impl Clients {
 
     /// Keeps the writes of a client that has given up for after its removal.
     pub(super) fn keep_abandoned_writes(&mut self, id: ClientId) {
-        if let Some(client) = self.find(id).filter(|client| client.burst.has_given_up) {
+        if let Some(client) =
+            self.find(id).filter(|client| client.burst.departure == Departure::GaveUp)
+        {
             let digests = std::mem::take(&mut client.burst.digests);
             let departed = Departed { user: client.user().to_owned(), digests };
             self.departed.insert(id, departed);
@@ -134,35 +159,67 @@ impl Clients {
         self.departed.clear();
     }
 
-    /// Remembers the burst of a client that is leaving, if it has waited for a reply in vain. Returns
-    /// whether it has. Its commands that have not been sent must then be dropped.
-    pub(crate) fn note_departure(&mut self, now: Instant, id: ClientId) -> bool {
-        let Some(client) = self.connections.get_mut(id.slot as usize).and_then(Option::as_mut)
-        else {
-            return false;
-        };
+    /// Remembers the burst of a client that is leaving, if it may have waited for a reply in vain. Returns
+    /// whether it has given up. Its commands that have not been sent must then be dropped.
+    ///
+    /// `has_more` means that its last commands follow in this turn, unless they have arrived before.
+    pub(crate) fn note_departure(&mut self, now: Instant, id: ClientId, has_more: bool) -> bool {
+        let client = self.connections.get_mut(id.slot as usize).and_then(Option::as_mut);
+        let Some(client) = client.filter(|it| it.generation == id.generation) else { return false };
+        let is_waiting = !client.parked.requests.is_empty() || !client.outbox.slots.is_empty();
         let is_exempt = client.is_half_closed
             || client.is_behind
             || client.is_proxied
             || client.awaits_only_data();
-        let (burst, has_parked) = (&mut client.burst, !client.parked.requests.is_empty());
-        let has_write = !burst.digests.is_empty()
-            || !burst.answered.is_empty()
-            || burst.may_park_write && has_parked;
-        let silence = burst.unread_since.unwrap_or(now).since(client.profile.active);
-        let has_given_up = client.generation == id.generation
-            && !is_exempt
-            && has_write
-            && (has_parked || !client.outbox.slots.is_empty())
-            && silence >= limits::CLIENT_IMPATIENCE;
-        if has_given_up {
-            burst.has_given_up = true;
-            let last = burst.digests.iter().map(|(_, write)| *write);
-            for write in burst.answered.take().into_iter().chain(last) {
-                self.abandoned.add(now, client.login.user().as_bytes(), write);
+        if is_exempt || !is_waiting && !has_more {
+            return false;
+        }
+        let (burst, closed_at) = (&client.burst, client.burst.unread_since.unwrap_or(now));
+        let (waiting_since, last_input) =
+            if is_waiting { (burst.waiting_since, burst.last_input) } else { (now, now) };
+        let departure = self.abandoned.judge(Leaving { waiting_since, last_input, closed_at });
+        if departure == Departure::AtOnce {
+            return false;
+        }
+        let (mut digester, requests) = (client.digester(), &client.parked.requests);
+        let parked = digests(&mut digester, requests, 0..requests.len());
+        let mut writes = client.burst.answered.take();
+        writes.extend(client.burst.digests.iter().map(|(_, write)| *write));
+        // An earlier pipeline has ended if all its commands were answered.
+        writes.retain(|_| is_waiting);
+        let may_write = !writes.is_empty() || client.burst.may_park_write && !requests.is_empty();
+        if digester.is_silent || departure == Departure::GaveUp && !may_write {
+            return false;
+        }
+        if departure == Departure::InDoubt && has_more {
+            writes.extend(parked);
+            (client.burst.digester, self.has_late_commands) = (Some(digester.into()), true);
+        }
+        client.burst.departure = departure;
+        for write in writes {
+            self.abandoned.add(now, client.login.user().as_bytes(), write);
+        }
+        departure == Departure::GaveUp
+    }
+
+    /// Records newly read commands. Those of a client whose departure is in doubt are remembered before
+    /// any is routed, because their resend may be in the same batch.
+    #[inline]
+    pub(crate) fn note_batch(&mut self, now: Instant, batch: &Requests) {
+        let has_late_commands = std::mem::take(&mut self.has_late_commands);
+        for (id, run) in batch.runs() {
+            let client = self.connections.get_mut(id.slot as usize).and_then(Option::as_mut);
+            let Some(client) = client.filter(|it| it.generation == id.generation) else { continue };
+            client.burst.last_input = now;
+            if client.outbox.slots.is_empty() && client.parked.requests.is_empty() {
+                client.burst.waiting_since = now;
+            }
+            if has_late_commands && let Some(digester) = &mut client.burst.digester {
+                for write in digests(digester, batch, run) {
+                    self.abandoned.add(now, client.login.user().as_bytes(), write);
+                }
             }
         }
-        has_given_up
     }
 
     /// Called when a connection's input is left in its socket.
@@ -230,7 +287,33 @@ impl Clients {
     }
 }
 
+/// The digests of the writes among these requests, apart from those in a session.
+fn digests(
+    digester: &mut Digester,
+    batch: &Requests,
+    places: std::ops::Range<usize>,
+) -> Vec<Digest> {
+    let digest = |position| {
+        let (_, Request::Command(args)) = batch.get(position)? else { return None };
+        let command = TABLE.resolve(args).ok()?;
+        let mode = (command.name == "client|reply").then(|| reply_mode(args).ok());
+        digester.add(command, args, mode.flatten())
+    };
+    places.filter_map(digest).collect()
+}
+
 impl super::Client {
+    /// A digester for the commands that follow those which have been routed.
+    fn digester(&self) -> Digester {
+        let database = self.settings.database;
+        let transaction = self.block.transaction.as_ref().map(|queued| {
+            let digest =
+                queued.commands().fold(Digest::start(database), |it, (_, args)| it.with(args));
+            (digest, queued.valid_commands().any(|(command, _)| command.is_write()))
+        });
+        Digester { database, transaction, is_silent: self.is_silent, skips_next: self.skips_next }
+    }
+
     /// Records that the command of `origin` is a write that a resend would repeat.
     #[inline]
     fn note_write(&mut self, origin: Origin) {

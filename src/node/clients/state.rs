@@ -57,6 +57,8 @@ pub(crate) enum Obstacle {
     Pause,
     /// The command may pop a large element, and waits for memory; see [`super::large_pops`].
     LargePop,
+    /// The command repeats an abandoned write, and is refused only if its client stays for a moment.
+    Copy,
 }
 
 /// What a blocked command waits for, apart from its timeout.
@@ -300,6 +302,14 @@ impl Clients {
             self.find(id).expect("it was just listed").state =
                 State::Parked(Obstacle::EarlierReads);
             self.schedule_if_free(id);
+        }
+    }
+
+    /// Releases a connection whose command repeats an abandoned write. Unlike a scheduled one, it does
+    /// not wait for the store, which the original write may be hiding.
+    pub(crate) fn resume_copy(&mut self, id: ClientId) {
+        if self.get(id).is_some_and(|it| it.state == State::Parked(Obstacle::Copy)) {
+            self.resumed_copies.push(id);
         }
     }
 

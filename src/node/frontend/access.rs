@@ -153,9 +153,10 @@ fn set_login(backend: &mut Backend, id: ClientId, login: Login, candidates: Vec<
     });
     let Some(client) = backend.clients.find(id) else { return };
     client.login = login;
-    let is_final = client.login == Login::Anonymous || client.user() == RECOVERY;
-    let credentials = Credentials { candidates, proof, confirmation: Confirmation::Needed };
-    client.credentials = (!is_final).then(|| Box::new(credentials));
+    let confirmation =
+        if client.user() == RECOVERY { Confirmation::Done } else { Confirmation::Needed };
+    let credentials = Credentials { candidates, proof, confirmation };
+    client.credentials = (client.login != Login::Anonymous).then(|| Box::new(credentials));
     backend.clients.note_login(id);
 }
 
@@ -379,12 +380,22 @@ fn enforce_on(
 }
 
 fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
+    let is_active = client.reading + client.writing > 0
+        || client.blocked_on().is_some()
+        || backend.subscriptions.is_listener(id);
+    // The next HTTP request logs in again, perhaps with another password.
+    let has_removed_password = client.credentials.as_ref().is_some_and(|it| {
+        matches!(client.login, Login::User(_))
+            && !it.is_certificate()
+            && (is_active || !client.is_http)
+            && verify_any(backend, id, &it.candidates).is_none()
+    });
     let has_outdated_login = client.credentials.as_ref().is_some_and(|it| {
         it.is_certificate() && !backend.config.tls.certificate_login
             || it.proof == Some(Proof::NoPassword) && needs_password(&backend.config, client)
     });
     match backend.replica.outline().users().get(client.user().as_bytes()) {
-        _ if has_outdated_login => true,
+        _ if has_outdated_login || has_removed_password => true,
         _ if client.user() == RECOVERY => backend.config.auth.recovery_password.is_none(),
         // An idle client stays connected, and gets NOAUTH for its next command. So does one whose
         // login was rejected, because each of its pending commands fails by itself.

@@ -221,6 +221,17 @@ impl Frontend {
         }
     }
 
+    /// Follows the cluster's `CLIENT PAUSE`. Its end releases the batches that the leader has dropped.
+    #[inline]
+    pub(crate) fn follow_pause(&mut self, backend: &mut Backend, now: Instant) {
+        let (Backend { clients, replica, .. }, waits) = (backend, &mut self.waits);
+        let has_ended = waits.pause.follow_cluster(&mut waits.timers, clients, replica, now);
+        if replica.take_resumption(now) || has_ended {
+            self.data.resend_all(replica);
+        }
+        self.data.busy.is_paused = waits.pause.covers_cluster(now);
+    }
+
     /// A client has closed its side of the connection.
     pub(crate) fn client_half_closed(
         &mut self,
@@ -229,7 +240,8 @@ impl Frontend {
         id: ClientId,
         effects: &mut Vec<Effect>,
     ) {
-        let has_given_up = backend.clients.note_departure(now, id);
+        let has_given_up = backend.clients.note_departure(now, id, true);
+        backend.clients.resume_copy(id);
         if let Some(client) = backend.clients.find(id) {
             client.is_half_closed = true;
         }
@@ -238,7 +250,7 @@ impl Frontend {
             backend.clients.close(id, effects);
         }
         self.waits.cancel(backend, id, Cause::HalfClosed, effects);
-        self.data.busy.client_closed(id, has_given_up);
+        self.data.busy.given_up.extend(has_given_up.then_some(id));
     }
 
     pub(crate) fn client_gone(
@@ -248,7 +260,8 @@ impl Frontend {
         id: ClientId,
         effects: &mut Vec<Effect>,
     ) {
-        self.data.busy.client_closed(id, backend.clients.note_departure(now, id));
+        let has_given_up = backend.clients.note_departure(now, id, false);
+        self.data.busy.given_up.extend(has_given_up.then_some(id));
         self.waits.cancel(backend, id, Cause::Disconnected, effects);
         self.data.reads.forget(id);
         backend.subscriptions.leave(id);

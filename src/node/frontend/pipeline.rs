@@ -23,6 +23,7 @@ use smallvec::SmallVec;
 use super::admission::{Admission, Condition, Modes, Verdict, Wait, is_watch};
 use super::resolved::{Resolved, resolve};
 use super::transaction::has_write;
+use super::waiting::Timer;
 use super::{Frontend, access};
 use crate::assembly::backend::Backend;
 use crate::clients::{Barrier, Client, Clients, Obstacle, State, large_pop_bytes};
@@ -50,6 +51,7 @@ impl Frontend {
             access::log_in_http(backend, now, *id, context.credentials.as_deref());
         }
         batch.incomplete().iter().for_each(|id| backend.clients.note_part(*id));
+        backend.clients.note_batch(now, batch);
         self.route_requests(backend, now, batch, effects);
     }
 
@@ -63,6 +65,14 @@ impl Frontend {
     ) {
         // A fresh budget guarantees progress, whatever this turn has already done.
         self.data.renew_budget(backend);
+        while let Some(id) = backend.clients.resumed_copies.pop() {
+            if backend.clients.get(id).is_some_and(|it| it.state() == State::Parked(Obstacle::Copy))
+            {
+                let parked = backend.clients.take_parked(id);
+                self.data.renew_hidden_store_budget(backend.replica.outline());
+                self.route_requests(backend, now, &parked, effects);
+            }
+        }
         if !backend.clients.has_scheduled() {
             return;
         }
@@ -177,6 +187,14 @@ impl Frontend {
                 let verdict = admission.admit(request);
                 let obstacle = match verdict {
                     Verdict::Wait(wait) => return Some(wait),
+                    Verdict::Local | Verdict::Data
+                        if !backend.clients.abandoned.is_empty()
+                            && let Resolved::Command(call, None) = request
+                            && let Some(until) = backend.clients.holds_copy(now, id, *call) =>
+                    {
+                        self.waits.timers.set(Timer::Copy(id), until);
+                        Some(Obstacle::Copy)
+                    }
                     Verdict::Local if request.has(Trait::Unsubscribes) => {
                         await_messages(backend, id)
                     }

@@ -1,4 +1,4 @@
-//! RAFT ADD, REMOVE, PROMOTE, REPLACE, MOVE and TRANSFER.
+//! RAFT ADD, REMOVE, PROMOTE, REPLACE, MOVE and TRANSFER, and the cluster's CLIENT PAUSE and UNPAUSE.
 //!
 //! Any node accepts them, the leader executes them, and the reply follows the commit of the
 //! concluding entry. Each requests a target state, so resending one is harmless.
@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftkv_base::limits;
 use raftkv_base::types::{Boot, Instant, LogIndex, ServerId, Term};
-use raftkv_commands::server::membership::parse;
+use raftkv_commands::error::CommandError;
+use raftkv_commands::server::{clients, membership};
 use raftkv_config::{Readmit, Settings};
 use raftkv_kv::commands::server::fence;
 use raftkv_proto::admin::{Admin, AdminId, AdminRequest, Answer, decode_args, encode_args};
@@ -66,6 +67,8 @@ enum Stage {
     Waiting,
     /// Its first entry is at this index.
     Started(LogIndex),
+    /// Its pause is at this index.
+    Pausing(LogIndex),
     /// A leadership transfer is in progress.
     HandingOver,
     /// It has finished.
@@ -442,15 +445,29 @@ impl Members {
         request: &mut Held,
     ) {
         let next = match &request.stage {
+            // Its client has got an error by now, and must not be surprised by a late pause.
+            Stage::Waiting
+                if matches!(request.admin.request, AdminRequest::Pause { .. })
+                    && now >= request.since.after(config.client.request_timeout) =>
+            {
+                Ok(Stage::Finished(Answer::Refused(
+                    "CLUSTERDOWN the leader is busy; try again".to_owned(),
+                )))
+            }
             Stage::Waiting => self.begin(config, replica, now, &request.admin),
             Stage::Started(index) if replica.raft().change_concluded(*index) => {
+                Ok(Stage::Finished(Answer::Done))
+            }
+            Stage::Pausing(index) if replica.last_applied() >= *index => {
                 Ok(Stage::Finished(Answer::Done))
             }
             Stage::HandingOver if !replica.raft().is_handing_over() => {
                 let text = "ERR leadership transfer timed out; the leader is unchanged";
                 Ok(Stage::Finished(Answer::Refused(text.to_owned())))
             }
-            Stage::Started(_) | Stage::HandingOver | Stage::Finished(_) => return,
+            Stage::Started(_) | Stage::Pausing(_) | Stage::HandingOver | Stage::Finished(_) => {
+                return;
+            }
         };
         match next {
             Ok(stage) => request.stage = stage,
@@ -472,6 +489,9 @@ impl Members {
     ) -> Result<Stage, ChangeRefused> {
         if let Some(problem) = self.growth_problem(config, replica, &admin.request) {
             return Ok(Stage::Finished(Answer::Refused(problem)));
+        }
+        if let AdminRequest::Pause { ms } = admin.request {
+            return Ok(replica.log_pause(now, ms).map_or(Stage::Waiting, Stage::Pausing));
         }
         if admin.dry_run {
             return Ok(Stage::Finished(self.dry_run(replica, now, &admin.request)));
@@ -583,7 +603,9 @@ impl Members {
                 }
                 Ok(Change::Move { id: *id, addresses })
             }
-            AdminRequest::Transfer { .. } => unreachable!("a transfer changes no membership"),
+            AdminRequest::Transfer { .. } | AdminRequest::Pause { .. } => {
+                unreachable!("it changes no membership")
+            }
         }
     }
 
@@ -607,6 +629,16 @@ impl Members {
             }
         }
     }
+}
+
+fn parse(args: Args<'_>) -> Result<Admin, CommandError> {
+    let is = |at, word: &[u8]| args.get(at).is_some_and(|it| it.eq_ignore_ascii_case(word));
+    if !is(0, b"client") {
+        return membership::parse(args);
+    }
+    let ms = is(1, b"pause").then(|| clients::pause(args)).transpose()?;
+    let ms = ms.map(|it| it.ms.min(limits::PAUSE_MS_MAX));
+    Ok(Admin { request: AdminRequest::Pause { ms }, dry_run: false })
 }
 
 /// Cuts an answer to the length that another node accepts.

@@ -273,9 +273,10 @@ impl Metrics<'_> {
         }
     }
 
-    /// On the leader, the other members with their match indexes.
+    /// On the leader, the other members with their match indexes. A proxy's clients see one server.
     pub(crate) fn followers(&self) -> impl Iterator<Item = (&MemberMetrics<'_>, LogIndex)> {
         let others = self.members.iter().filter(|peer| peer.member.id != self.status.server);
-        others.filter_map(|peer| Some((peer, peer.match_index?)))
+        let shown = others.filter(|_| !self.is_for_proxy);
+        shown.filter_map(|peer| Some((peer, peer.match_index?)))
     }
 }

@@ -147,10 +147,9 @@ impl Connection {
         }
     }
 
-    /// Whether the client has closed its side, and its commands would have to be held or resent. It
-    /// has probably timed out, and will resend them by itself.
+    /// Whether the client has lost interest, and its commands would have to be held or resent.
     fn has_left(&self, shared: &Shared) -> bool {
-        if !self.input.is_ended
+        if !self.has_lost_interest()
             || self.queue.is_empty()
             || is_on(Mutation::ProxyResendsForClosedClient)
         {
@@ -294,9 +293,11 @@ impl Connection {
     }
 
     pub(super) fn invalidate_cache(&mut self) {
-        if self.setup.has_cache() && self.setup.is_resp3 && !is_on(Mutation::ProxyKeepsCache) {
-            self.output.extend_from_slice(INVALIDATE_ALL);
-            self.cached_keys.iter_mut().for_each(|keys| keys.invalidate_all(&mut self.output));
+        if self.setup.is_resp3 && !is_on(Mutation::ProxyKeepsCache) {
+            if self.setup.has_cache() {
+                self.output.extend_from_slice(INVALIDATE_ALL);
+            }
+            self.cached_keys.iter().for_each(|it| it.borrow_mut().invalidate_all(&mut self.output));
         }
     }
 

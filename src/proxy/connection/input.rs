@@ -48,6 +48,29 @@ impl Input {
         self.is_cut = true;
     }
 
+    /// Passes on the commands that have not been decoded yet, and keeps them.
+    pub(crate) fn peek(&self, mut visit: impl FnMut(Request)) {
+        if self.undecoded.is_empty() {
+            return;
+        }
+        let mut decoder = self.decoder.clone();
+        for mut rest in self.undecoded.iter().map(Vec::as_slice) {
+            while !rest.is_empty() {
+                let mut bytes = Vec::new();
+                let (consumed, decoded) = decoder.decode(rest, &mut bytes);
+                rest = &rest[consumed..];
+                match decoded {
+                    Decoded::Command { count } => {
+                        visit(Request::new(Command { count, bytes }, self.arrived))
+                    }
+                    Decoded::Incomplete => break,
+                    Decoded::Refused(_) => {}
+                    Decoded::Closed(_) => return,
+                }
+            }
+        }
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.undecoded_bytes + self.decoder.held_bytes()
     }

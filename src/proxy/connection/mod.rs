@@ -55,10 +55,11 @@ use send::ReplySizes;
 use silence::Silence;
 pub(super) use stop::Stop;
 
-use super::cached_keys::{CachedKeys, TotalBytes};
+use super::cached_keys::{Caches, SharedKeys};
 use super::closures::Closures;
 use super::cluster::Cluster;
 use super::io::{Effect, Io, SocketId};
+use super::lock_places::{LockPlace, LockPlaces};
 use super::pool::{Claim, Pool, Session};
 use super::request::{Class, Request, SpareBuffers};
 use super::setup::Setup;
@@ -78,7 +79,8 @@ pub(super) struct Shared {
     pub(crate) stop: Option<Stop>,
     pub(crate) abandoned: Abandoned,
     pub(crate) closures: Closures,
-    pub(crate) cached_bytes: TotalBytes,
+    pub(crate) caches: Caches,
+    pub(crate) lock_places: LockPlaces,
     /// The size of the buffers of all connections.
     pub(crate) buffer_bytes: usize,
     pub(crate) spare_buffers: SpareBuffers,
@@ -229,7 +231,9 @@ pub(super) struct Connection {
     /// When it last got a reply from a node, or was excused for the lack of one.
     progress_at: Instant,
     setup: Setup,
-    cached_keys: Option<Box<CachedKeys>>,
+    cached_keys: Option<SharedKeys>,
+    /// The place of the oldest command, if that waits for a lock.
+    lock_place: Option<Box<LockPlace>>,
     session: Option<Session>,
     /// The doubtful sessions that it closes before its next write.
     claim: Option<Box<Claim>>,
@@ -276,6 +280,7 @@ impl Connection {
             progress_at: Instant::ZERO,
             setup: Setup::default(),
             cached_keys: None,
+            lock_place: None,
             session: None,
             claim: None,
             link: None,
@@ -448,6 +453,9 @@ impl Connection {
             self.end_claim(shared, false);
         }
         self.pace_transfer(shared);
+        if let Some(keys) = self.cached_keys.as_ref().filter(|_| shared.caches.is_full()) {
+            keys.borrow_mut().make_space(&mut self.output);
+        }
         if self.input.is_gone {
             self.output.clear();
         } else if !self.holds_output(shared) {
@@ -468,6 +476,7 @@ impl Connection {
             self.reply_deadline(shared),
             self.stop_deadline(shared),
             self.reserve_deadline(),
+            self.pipeline.held_until.unwrap_or(Instant::NEVER),
             self.transfer.read_until.unwrap_or(Instant::NEVER),
             self.quit_deadline(shared).unwrap_or(Instant::NEVER),
         ];
@@ -536,6 +545,8 @@ impl Connection {
     /// pop: a node that the proxy cannot reach might otherwise pop an element for nobody.
     fn close(&mut self, shared: &mut Shared, closure: Closure<'_>) {
         self.log_closure(shared, closure);
+        self.lock_place.take().into_iter().for_each(|it| shared.lock_places.keep(shared.now, *it));
+        self.cached_keys = None;
         if matches!(self.phase, Phase::Open | Phase::Closing(_)) {
             shared.io.flush(self.client, &mut self.output);
             shared.io.effects.push(Effect::Close(self.client));

@@ -21,6 +21,7 @@ use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::types::{Lineage, SessionId};
 use raftkv_client::failover::is_size_refusal;
 use raftkv_commands::Trait;
+use raftkv_commands::args::is;
 use raftkv_commands::error::CommandError;
 use raftkv_commands::resend::CONFLICT;
 use raftkv_proto::proxy::{CANCELLED, Cursor, Note};
@@ -30,7 +31,6 @@ use super::failover::KILLED;
 use super::send::holds_back_numbers;
 use super::{Closure, Connection, Expected, Link, Phase, Shared};
 use crate::answer::{Answer, error, integer, is_nil};
-use crate::cached_keys::CachedKeys;
 use crate::io::{SocketId, prepared};
 use crate::pool::Session;
 use crate::request::{Class, Command};
@@ -120,8 +120,8 @@ impl Connection {
         }
         if self.phase == Phase::Open {
             self.output.extend_from_slice(push);
-            if let Some(keys) = &mut self.cached_keys {
-                keys.pushed(push, &mut self.output);
+            if let Some(keys) = &self.cached_keys {
+                keys.borrow_mut().pushed(push, &mut self.output);
             }
         }
     }
@@ -380,12 +380,13 @@ impl Connection {
 
     /// Delivers a node's reply to the oldest command.
     pub(super) fn succeed(&mut self, shared: &mut Shared, reply: &[u8], start: Cursor) {
-        self.note_cached_keys(shared);
-        shared.spare_buffers.put(self.deliver(reply, start).bytes);
-        let takes_pushes = self.phase == Phase::Open && self.setup.is_resp3;
-        if let Some(keys) = self.cached_keys.as_mut().filter(|_| takes_pushes) {
-            keys.enforce_limit(&mut self.output);
+        self.note_cached_keys(shared, reply);
+        if let Some(place) = self.lock_place.take().filter(|_| is_nil(reply)) {
+            shared.lock_places.keep(shared.now, *place);
         }
+        shared.spare_buffers.put(self.deliver(reply, start).bytes);
+        // Invalidations would reach it as replies.
+        self.cached_keys.take_if(|_| !self.setup.is_resp3);
         self.progress_at = shared.now;
         (self.has_failed, self.retries) = Default::default();
         if self.phase != Phase::Open {
@@ -401,26 +402,41 @@ impl Connection {
 
     /// Remembers the keys that the client may cache from the reply to the oldest command.
     #[inline]
-    fn note_cached_keys(&mut self, shared: &Shared) {
-        let request = &self.queue[0];
-        match &mut self.cached_keys {
-            None if request.name() == "client|setinfo" => {
-                let keys = CachedKeys::for_library(&request.command, &shared.cached_bytes);
-                self.cached_keys = keys.map(Box::new);
+    fn note_cached_keys(&mut self, shared: &mut Shared, reply: &[u8]) {
+        let (request, caches) = (&self.queue[0], &mut shared.caches);
+        let keys = match (self.setup.redirect, &mut self.cached_keys) {
+            (_, own) if self.setup.is_resp3 && request.name() == "client|id" => {
+                let own = own.get_or_insert_with(|| caches.new_keys());
+                return integer(reply).into_iter().for_each(|id| caches.add_receiver(id, own));
             }
-            Some(keys) if self.setup.has_cache() && self.setup.is_resp3 => match request.name() {
-                "exec" => self.setup.queued().for_each(|command| keys.add(command)),
-                _ => keys.add(&request.command),
-            },
-            // Invalidations would reach it as replies, or for no reason.
-            Some(keys) => keys.invalidate_all(&mut Vec::new()),
-            None => {}
+            _ if !self.setup.is_tracking() => return,
+            (None, own) if request.name() == "client|tracking" && own.is_some() => {
+                // The client may have turned tracking off, and would not expect invalidations then.
+                let is_off = request.command.args().get(2).is_some_and(|it| is(it, "off"));
+                return own
+                    .iter()
+                    .filter(|_| is_off)
+                    .for_each(|it| it.borrow_mut().invalidate_all(&mut Vec::new()));
+            }
+            (Some(id), _) => caches.receiver(id),
+            (None, own) => {
+                self.setup.is_resp3.then(|| own.get_or_insert_with(|| caches.new_keys()).clone())
+            }
+        };
+        let Some(keys) = keys else { return };
+        match request.name() {
+            "exec" => self.setup.queued().for_each(|command| keys.borrow_mut().add(command)),
+            _ => keys.borrow_mut().add(&request.command),
+        }
+        if self.setup.redirect.is_some() && caches.is_full() {
+            shared.cluster.wake_connections();
         }
     }
 
     /// Removes and returns the oldest command, and passes its reply to the client.
     pub(super) fn deliver(&mut self, reply: &[u8], start: Cursor) -> Command {
         let mut request = self.queue.pop_front().expect("a command is answered");
+        self.lock_place = None;
         self.queue_bytes -= request.command.cost();
         self.writes -= usize::from(request.is_write());
         self.numbered -= usize::from(request.number.is_some());

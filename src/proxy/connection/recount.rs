@@ -51,7 +51,7 @@ impl Connection {
     }
 
     pub(crate) fn cached_key_bytes(&self) -> usize {
-        self.cached_keys.as_ref().map_or(0, |keys| keys.bytes())
+        self.cached_keys.as_ref().map_or(0, |keys| keys.borrow().bytes())
     }
 
     pub(crate) fn has_claim(&self) -> bool {

@@ -5,23 +5,22 @@
 
 use raftkv_base::limits;
 use raftkv_base::types::Instant;
-use raftkv_commands::abandoned::{Answered, Digest, RESENT, is_repeatable};
-use raftkv_proto::integer::parse_integer;
+use raftkv_commands::abandoned::{Answered, Departure, Digest, Digester, Leaving, RESENT};
 
 use super::{Connection, Phase, Shared};
 use crate::answer::error;
-use crate::request::{Class, Request};
+use crate::request::Request;
 
 #[derive(Default, Debug)]
 pub(super) struct Pipeline {
-    /// The database after the last decoded command.
-    database: u8,
-    /// The transaction that is open after that command, and whether it has a write.
-    transaction: Option<(Digest, bool)>,
+    /// It has followed all decoded commands.
+    digester: Digester,
     /// How many commands at the end of the queue have not been compared yet.
     pub(crate) unchecked: usize,
+    /// Until when the first of those is held, because it is a copy and its client may not wait.
+    pub(crate) held_until: Option<Instant>,
     pub(crate) answered: Answered,
-    has_given_up: bool,
+    pub(crate) departure: Departure,
 }
 
 impl Pipeline {
@@ -29,25 +28,13 @@ impl Pipeline {
     #[inline]
     pub(crate) fn add(&mut self, request: &Request) -> Option<Digest> {
         self.unchecked += 1;
-        let (spec, args) = (request.spec?, request.command.args());
-        match (spec.name, &mut self.transaction) {
-            ("multi", None) => self.transaction = Some((Digest::start(self.database), false)),
-            ("exec", _) => return self.transaction.take().filter(|it| it.1).map(|it| it.0),
-            ("discard", _) => self.transaction = None,
-            ("reset", _) => (self.transaction, self.database) = (None, 0),
-            (_, Some((digest, writes))) => {
-                (*digest, *writes) = (digest.with(args), *writes || request.is_write())
-            }
-            (_, None) if request.own_class == Class::Write && !is_repeatable(spec) => {
-                return Some(Digest::start(self.database).with(args));
-            }
-            _ => {}
-        }
-        if spec.name == "select" {
-            self.database = args.get(1).and_then(parse_integer).unwrap_or(0) as u8;
-        }
-        None
+        digest(&mut self.digester, request)
     }
+}
+
+#[inline]
+fn digest(digester: &mut Digester, request: &Request) -> Option<Digest> {
+    digester.add(request.spec?, request.command.args(), request.reply_mode)
 }
 
 impl Connection {
@@ -58,8 +45,8 @@ impl Connection {
         if is_idle {
             self.pipeline.answered.end(now);
             // A `SELECT` may have been refused or discarded.
-            if self.pipeline.transaction.is_none() {
-                self.pipeline.database = self.setup.database;
+            if self.pipeline.digester.transaction.is_none() {
+                self.pipeline.digester.database = self.setup.database;
             }
         }
         is_idle
@@ -79,7 +66,8 @@ impl Connection {
     #[inline]
     pub(super) fn refuse_resends(&mut self, shared: &mut Shared) {
         let unchecked = std::mem::take(&mut self.pipeline.unchecked).min(self.queue.len());
-        if shared.abandoned.is_empty() || self.pipeline.has_given_up {
+        self.pipeline.held_until = None;
+        if shared.abandoned.is_empty() || self.input.closed_at.is_some() {
             return;
         }
         for position in self.queue.len() - unchecked..self.queue.len() {
@@ -88,7 +76,15 @@ impl Connection {
                 self.pipeline.unchecked = self.queue.len() - position;
                 return;
             }
-            if request.digest.is_some_and(|it| shared.abandoned.take(self.setup.login_name(), it)) {
+            let user = self.setup.login_name();
+            if let Some(write) = request.digest.filter(|it| shared.abandoned.has(user, *it)) {
+                let refuses_at = self.pipeline.answered.refuses_at(request.since);
+                if shared.read_at < refuses_at {
+                    self.pipeline.unchecked = self.queue.len() - position;
+                    self.pipeline.held_until = Some(refuses_at);
+                    return;
+                }
+                shared.abandoned.take(user, write);
                 self.queue_bytes -= request.command.cost();
                 self.writes -= usize::from(request.is_write());
                 request.refuse(&error(RESENT.as_bytes()));
@@ -100,34 +96,55 @@ impl Connection {
         }
     }
 
-    /// Remembers the pipeline of a client that is leaving, if it has waited for a reply in vain. The
-    /// commands that do not fit the queue are dropped, because their resend could overtake them.
+    /// Whether the command at this position of the queue must not be sent yet.
+    #[inline]
+    pub(super) fn is_held(&self, position: usize) -> bool {
+        self.pipeline.held_until.is_some() && position + self.pipeline.unchecked >= self.queue.len()
+    }
+
+    /// Remembers the pipeline of a client that is leaving, if it may have waited for a reply in vain.
     pub(super) fn note_departure(&mut self, shared: &mut Shared) {
-        let silence = self.input.closed_at.unwrap_or(shared.now).since(self.input.arrived);
+        let closed_at = *self.input.closed_at.get_or_insert(shared.now);
         let is_delayed =
-            |it: &Request| !it.class.blocks() || matches!(it.name(), "wait" | "waitaof");
-        let has_waited = self.queue.front().is_some_and(is_delayed)
-            && self.backlog == 0
-            && silence >= limits::CLIENT_IMPATIENCE;
-        if !has_waited || self.input.is_ended || self.phase != Phase::Open {
+            |it: &&Request| !it.class.blocks() || matches!(it.name(), "wait" | "waitaof");
+        let Some(oldest) = self.queue.front().filter(is_delayed) else { return };
+        let is_exempt = self.backlog > 0 || self.pipeline.digester.is_silent;
+        if is_exempt || self.input.is_ended || self.phase != Phase::Open {
             return;
         }
-        let unanswered = self.queue.iter().filter_map(|request| request.digest);
-        for write in self.pipeline.answered.take().into_iter().chain(unanswered) {
+        let waiting_since = oldest.since.max(self.progress_at);
+        let leaving = Leaving { waiting_since, last_input: self.input.arrived, closed_at };
+        self.pipeline.departure = shared.abandoned.judge(leaving);
+        let mut writes = self.pipeline.answered.take();
+        writes.extend(self.queue.iter().filter_map(|request| request.digest));
+        match self.pipeline.departure {
+            Departure::AtOnce => return,
+            Departure::InDoubt => {
+                let mut digester = self.pipeline.digester.clone();
+                self.input.peek(|request| writes.extend(digest(&mut digester, &request)));
+            }
+            // The resend of the commands that do not fit the queue could overtake them.
+            Departure::GaveUp if !writes.is_empty() => self.input.discard(),
+            Departure::GaveUp => {}
+        }
+        shared.counters.abandoned += u64::from(!writes.is_empty());
+        for write in writes {
             shared.abandoned.add(shared.now, self.setup.login_name(), write);
-            self.pipeline.has_given_up = true;
         }
-        if self.pipeline.has_given_up {
-            shared.counters.abandoned += 1;
-            self.input.discard();
-        }
+    }
+
+    /// Whether the client has closed its side, and has no use for a command that would have to wait. It
+    /// has timed out and will resend that by itself, or would never read the element that it waits for.
+    pub(super) fn has_lost_interest(&self) -> bool {
+        let is_blocked = self.queue.front().is_some_and(|it| it.own_class.blocks());
+        self.input.is_ended && (is_blocked || self.pipeline.departure == Departure::GaveUp)
     }
 
     /// Lets the resends succeed of the writes that were never sent, because the queue is failing.
     pub(super) fn forget_unsent_writes(&mut self, shared: &mut Shared) {
         let unsent = self.queue.iter_mut().filter(|it| !it.is_in_doubt && it.own_reply.is_none());
         for write in unsent.filter_map(|request| request.digest.take()) {
-            if self.pipeline.has_given_up {
+            if self.pipeline.departure != Departure::AtOnce {
                 shared.abandoned.take(self.setup.login_name(), write);
             }
         }

@@ -19,6 +19,7 @@ use raftkv_proto::frame::SessionMark;
 use super::{Connection, Expected, Link, Phase, Shared};
 use crate::cluster::Usability;
 use crate::io::Effect;
+use crate::lock_places::LockPlace;
 use crate::pool::Session;
 use crate::request::{Class, Request};
 
@@ -81,6 +82,9 @@ impl Connection {
     /// Sends the first command that is not in flight. Returns `None` if there is none, or it must
     /// wait.
     fn send_next(&mut self, shared: &mut Shared) -> Option<()> {
+        if self.is_held(self.link.as_ref()?.sent) {
+            return None;
+        }
         let link =
             self.link.as_mut().filter(|it| it.is_ready && it.awaited == 0 && !it.is_half_closed)?;
         if link.sent > 0 && (link.sent >= self.window || self.queue[0].class.is_sent_alone()) {
@@ -160,7 +164,12 @@ impl Connection {
         }
         shared.counters.resent += u64::from(request.is_in_doubt);
         (request.class, link.exec_class) = (class, exec_class);
-        link.send(request, self.session.as_ref(), shared.now);
+        if class == Class::Pop && request.name() == "acquire" {
+            let (places, node) = (&mut shared.lock_places, link.wire.nonce);
+            let take = || places.take(shared.now, self.setup.database, request, node).into();
+            self.lock_place.get_or_insert_with(take);
+        }
+        link.send(request, self.session.as_ref(), self.lock_place.as_deref_mut(), shared.now);
         Some(())
     }
 
@@ -212,7 +221,13 @@ impl Connection {
 }
 
 impl Link {
-    fn send(&mut self, request: &Request, session: Option<&Session>, now: Instant) {
+    fn send(
+        &mut self,
+        request: &Request,
+        session: Option<&Session>,
+        place: Option<&mut LockPlace>,
+        now: Instant,
+    ) {
         let mark = request.number.zip(session).map(|(number, session)| SessionMark {
             session: session.id,
             number,
@@ -230,6 +245,12 @@ impl Link {
         } else {
             if request.class.blocks() {
                 self.shorten_wait(request, now);
+            }
+            if let Some(place) = place.filter(|it| it.known_by != self.wire.nonce) {
+                place.known_by = self.wire.nonce;
+                let queued_ms = now.since(place.since).as_millis().to_string();
+                self.wire.send_own(&[b"PROXY", b"QUEUED", queued_ms.as_bytes()]);
+                self.expected.push_back(Expected::Ignored);
             }
             self.wire.send(mark, request.command.args().iter());
         }

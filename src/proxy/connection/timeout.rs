@@ -141,13 +141,13 @@ impl Connection {
 
     /// Starts to close the user's doubtful sessions, unless another connection is doing so.
     pub(super) fn close_doubtful_sessions(&mut self, shared: &mut Shared) {
+        let has_lost_interest = self.has_lost_interest();
         let Some(link) = self.link.as_mut().filter(|link| link.sent == 0) else { return };
         if self.claim.is_none() {
             self.claim = shared.pool.claim(self.setup.user()).map(Box::new);
         }
-        // The write would have to wait for another connection, or be queued again on a new link. A
-        // client that has closed its side has probably timed out, and will resend it by itself.
-        if self.input.is_ended && (self.claim.is_none() || link.exec_class.is_some()) {
+        // The write would have to wait for another connection, or be queued again on a new link.
+        if has_lost_interest && (self.claim.is_none() || link.exec_class.is_some()) {
             return self.fail_queue(shared);
         }
         let Some(claim) = &self.claim else { return };

@@ -37,6 +37,16 @@ impl Cluster {
         ANY_NODE
     }
 
+    /// Gives the proxy no CPU time until [`Cluster::resume_proxy`].
+    pub fn pause_proxy(&mut self) {
+        self.world.proxy_host().unread = Some(Vec::new());
+    }
+
+    pub fn resume_proxy(&mut self) {
+        self.world.resume_proxy();
+        self.world.schedule_network();
+    }
+
     /// Sends only the first `bytes` of a command.
     pub fn send_start(&mut self, connection: Connection, line: &str, bytes: usize) {
         let start = self.world.clients[connection.0].lines(&[line]).slice(..bytes);

@@ -122,6 +122,8 @@ pub(crate) struct ProxyHost {
     /// The node that the proxy has last opened a client's link to.
     pub(crate) busiest: ServerId,
     tick_at: Instant,
+    /// What has arrived since it was paused, if it is.
+    pub(crate) unread: Option<Vec<(StreamId, Arrival)>>,
     pub(crate) random: Xoshiro256PlusPlus,
 }
 
@@ -195,6 +197,7 @@ impl World {
             dialling,
             busiest: ServerId(1),
             tick_at: self.now,
+            unread: None,
             random,
         });
         self.proxy_host().start_process();
@@ -241,8 +244,29 @@ impl World {
         (stream, socket)
     }
 
+    /// Ends a pause. Like the real driver, it sees every close before it reads, and reads those first.
+    pub(crate) fn resume_proxy(&mut self) {
+        let (now, host) = (self.now, self.proxy_host());
+        let mut unread = host.unread.take().unwrap_or_default();
+        let ends = unread.iter().filter(|(_, what)| !matches!(what, Arrival::Bytes(_)));
+        let closed: BTreeSet<StreamId> = ends.map(|(stream, _)| *stream).collect();
+        for socket in Vec::from_iter(closed.iter().filter_map(|it| host.sockets.get(it).copied())) {
+            host.process_of(socket)
+                .into_iter()
+                .filter(|_| socket.is_client())
+                .for_each(|it| it.closing(now, socket));
+        }
+        unread.sort_by_key(|(stream, _)| !closed.contains(stream));
+        unread.into_iter().for_each(|(stream, what)| self.proxy_receives(stream, what));
+        self.proxy_host().tick_at = now;
+        self.handle_proxy_event(ProxyEvent::Tick);
+    }
+
     pub(super) fn proxy_receives(&mut self, stream: StreamId, what: Arrival) {
         let now = self.now;
+        if let Some(unread) = &mut self.proxy_host().unread {
+            return unread.push((stream, what));
+        }
         let Some(socket) = self.proxy_host().sockets.get(&stream).copied() else { return };
         self.observe_proxy_input(socket, &what);
         let proxy = self.proxy_host().process_of(socket).expect("its socket is open");
@@ -256,7 +280,11 @@ impl World {
     pub(super) fn handle_proxy_event(&mut self, event: ProxyEvent) {
         let now = self.now;
         match event {
-            ProxyEvent::Tick if now < self.proxy_host().tick_at => return,
+            ProxyEvent::Tick
+                if now < self.proxy_host().tick_at || self.proxy_host().unread.is_some() =>
+            {
+                return;
+            }
             ProxyEvent::Tick => {
                 self.proxy_host().tick_at = Instant::NEVER;
                 self.proxy_host().processes.values_mut().for_each(|proxy| proxy.tick(now, now));

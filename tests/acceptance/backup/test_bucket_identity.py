@@ -45,6 +45,8 @@ FILES = {
     "prefixed": f"[profile default]\n{KEYS.format('prefixed')}",
     "marked": f"\ufeff[default]\r\n{KEYS.format('marked')}",
     "misindented": "[default]\nregion = eu-west-1\n  aws_access_key_id = a\n",
+    "unrelated": f"[profile o'neil]\nnote = two\n  lines\n[default]\n{KEYS.format('unrelated')}",
+    "empty": f"[default]\n{KEYS.format('')}[profile process]\ncredential_process =\n",
     "inherited": f"[DEFAULT]\n{KEYS.format('inherited')}[default]\n",
     "boto": f"[Credentials]\n{KEYS.format('boto')}",
     "process.json": json.dumps({"Version": 1, "AccessKeyId": "process", "SecretAccessKey": "secret"}),
@@ -68,7 +70,8 @@ IDENTITIES = [
     ({PROFILE: "quoted"}, "process"),
     ({PROFILE: "capitals"}, "capitals"),
     *(({"AWS_CONFIG_FILE": name}, name) for name in ("prefixed", "commented", "indented")),
-    ({"AWS_DEFAULT_PROFILE": "static", PROFILE: "process"}, "static"),
+    ({"AWS_DEFAULT_PROFILE": "static"}, "static"),
+    ({"AWS_CONFIG_FILE": "unrelated"}, "unrelated"),
     ({PROFILE: "of-keys"}, "assumed_role_of_static"),
     ({PROFILE: "of-process"}, "assumed_role_of_process"),
     ({PROFILE: "of-role"}, "assumed_role_of_assumed_role_of_static"),
@@ -100,7 +103,7 @@ class Sources:
 
     def __init__(self, owner, monkeypatch):
         self.monkeypatch, self.requests, self.signers = monkeypatch, Counter(), set()
-        self.url = Server(owner, self.answer).url
+        self.url, self.expiration = Server(owner, self.answer).url, LATER
         for name, text in FILES.items():
             (path := owner.root / name).parent.mkdir(exist_ok=True)
             path.write_text(text)
@@ -113,7 +116,7 @@ class Sources:
     def answer(self, request):
         def credentials(key):
             fields = {"AccessKeyId": key, "SecretAccessKey": "secret", "Token": "token"}
-            return json.dumps(fields | {"Code": "Success", "Expiration": LATER}).encode()
+            return json.dumps(fields | {"Code": "Success", "Expiration": self.expiration}).encode()
 
         signer = re.search("Credential=([^/]*)/", request.headers.get("authorization", ""))
         if action := re.search("Action=(\\w+)", request.path + request.body.decode()):
@@ -156,6 +159,26 @@ def test_first_configured_source_signs(sources, variables, key):
     assert "NoSuchBucket" in sources.inspect(variables)
     assert sources.signers == {key} and bool(sources.requests["latest"]) == ("machine" in key)
     assert sources.key_of_botocore() == key
+
+
+@ONE_STORE
+def test_profile_wins_over_the_default_profile_as_in_the_aws_cli(sources):
+    sources.inspect({"AWS_DEFAULT_PROFILE": "static", PROFILE: "process"})
+    assert sources.signers == {"process"}
+
+
+@ONE_STORE
+@pytest.mark.parametrize("profile", ["default", "process"])
+def test_empty_credentials_never_become_the_machines(sources, profile):
+    assert "is empty" in sources.inspect({"AWS_CONFIG_FILE": "empty", PROFILE: profile})
+    assert not sources.signers and not sources.requests["latest"]
+
+
+@ONE_STORE
+def test_instance_credentials_are_used_after_their_date(sources):
+    sources.expiration = "2020-01-01T00:00:00Z"
+    assert "NoSuchBucket" in sources.inspect({})
+    assert sources.signers == {"machine"} == {sources.key_of_botocore()}
 
 
 @ONE_STORE

@@ -3,11 +3,10 @@
 import pytest
 from client_proxy import Proxy
 from faults import Network
-from harness import BIN, LONG_REQUESTS, ReplyError, paused, wait_for, wait_for_log
+from harness import BIN, LONG_REQUESTS, ReplyError, encode, paused, wait_for
 from keyspace import run
 
 NAME = "notify-keyspace-events"
-WARNING = "on this node only, until it restarts"
 
 
 def setting(server):
@@ -61,7 +60,6 @@ def test_setting_adds_to_each_nodes_own_and_other_settings_stay_local(new_cluste
     assert settings(cluster) == ["lxKE"] * 3
     second.call("CONFIG", "SET", NAME, "")
     assert settings(cluster) == ["lK"] * 3
-    assert WARNING not in first.log.read_text() + second.log.read_text() + third.log.read_text()
 
 
 def test_events_follow_the_setting_in_log_order_on_a_lagging_node(new_cluster):
@@ -83,30 +81,37 @@ def test_setting_needs_only_the_permission_for_config_set(new_node):
         assert setting(node) == events
     with pytest.raises(ReplyError, match="NOPERM"):
         node.connect("reader", "password").call("CONFIG", "SET", NAME, "")
-    assert setting(node) == "gE" and WARNING not in node.log.read_text()
+    assert setting(node) == "gE"
 
 
-def test_in_a_transaction_it_applies_to_one_node_until_the_next_change(new_cluster):
+def test_it_is_refused_in_a_transaction(new_cluster):
     cluster = new_cluster(3).start()
-    first, second, _ = cluster.nodes
-    assert run(first, ["MULTI"], ["CONFIG", "SET", NAME, "KEA"], ["EXEC"])[-1] == ["OK"]
-    wait_for_log(first.log, WARNING)
-    run(first, ["SET", "cart", 1], ["FLUSHALL"])
-    assert settings(cluster) == ["AKE", "", ""]
-    second.call("CONFIG", "SET", NAME, "")
+    (result,) = cluster.nodes[0].pipeline(["MULTI"], ["CONFIG", "SET", NAME, "KEA"], ["EXEC"])[-1]
+    assert "outside a transaction" in str(result)
     assert settings(cluster) == [""] * 3
 
 
 @pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
-def test_without_a_quorum_it_applies_to_one_node(new_cluster, role):
-    nodes = new_cluster(3, LONG_REQUESTS).start().leader_first()
+def test_it_fails_without_a_quorum(new_cluster, role):
+    nodes = new_cluster(3, {"client.request_timeout_ms": 1000}).start().leader_first()
     node = nodes.pop(role)
     with paused(nodes):
         # The first is sent before the node has noticed the outage, and the second afterwards.
         for events in (b"xE", b"gE"):
-            replies = run(node, ["CONFIG", "SET", NAME, events], ["CONFIG", "GET", NAME])
-            assert replies == ["OK", [NAME.encode(), events]]
-    wait_for("both warnings", lambda: node.log.read_text().count(WARNING) == 2)
+            with pytest.raises(ReplyError, match="LOADING|INDOUBT"):
+                node.call("CONFIG", "SET", NAME, events)
+            assert node.call("CONFIG", "GET", NAME) == [NAME.encode(), b""]
+
+
+def test_watch_from_now_on_reports_no_earlier_write(new_cluster):
+    leader, follower, _ = new_cluster(3).start().leader_first()
+    watcher = follower.connect()
+    watcher.call("PING")
+    with paused([follower]):
+        leader.pipeline(*(("SET", f"config:{n}", bytes(10_000)) for n in range(1000)))
+        watcher.sendall(encode(("SET", "config:own", 1), ("KWATCH", "config:")))
+    assert watcher.read() == "OK"
+    assert watcher.read() >= leader.call("GETREV", "config:own")[1]
 
 
 def test_setting_reaches_the_previous_release(new_cluster, old_bin):
@@ -151,7 +156,8 @@ def test_setting_that_arrives_late_does_not_undo_a_later_one(new_cluster):
     leader, follower, _ = cluster.start().leader_first()
     follower.call("SET", "cart", 1)
     with isolate(network, follower, cluster):
-        assert follower.call("CONFIG", "SET", NAME, "Egx") == "OK"
+        with pytest.raises(ReplyError, match="LOADING|INDOUBT"):
+            follower.call("CONFIG", "SET", NAME, "Egx")
         leader.call("CONFIG", "SET", NAME, "KEA")
     follower.wait_healthy()
     follower.call("SET", "cart", 2)

@@ -491,3 +491,11 @@ def test_clients_of_survivors_see_no_error_when_the_leader_is_killed(new_cluster
         finally:
             killed.set()
             list(results)
+
+
+@pytest.mark.parametrize("kind", ["application/octet-stream", "Application/Octet-Stream; a=b"])
+def test_body_that_is_declared_as_bytes_is_stored_as_it_is(node, kind):
+    body = b'{"value": "inner"}'
+    url, headers = f"{node.url}/kv/bytes", {"Content-Type": kind}
+    assert requests.put(url, data=body, headers=headers, timeout=TIMEOUT_S).ok
+    assert node.call("GET", "bytes") == body

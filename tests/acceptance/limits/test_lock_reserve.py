@@ -30,15 +30,20 @@ def check_locks(node):
         node.call("SET", "data", 1)
 
 
-def test_ttls_for_existing_keys_leave_the_reserve(new_node):
+@pytest.mark.parametrize("command", [("PEXPIRE",), ("GETEX", "PX")])
+def test_ttls_for_existing_keys_leave_the_reserve(new_node, command):
     node = new_node(HUGE_REQUESTS)
     # A TTL takes another copy of its key, so a few long keys are enough.
     keys = [str(number).ljust(16 * KIB) for number in range(2400)]
     assert set(node.pipeline(*(("SET", key, 1) for key in keys))) == {"OK"}
     limit = reach_limit(node)
-    assert set(node.pipeline(*(("PEXPIRE", key, HOUR_MS) for key in keys))) == {1}
-    assert data_bytes(node) > limit + RESERVE
+    replies = node.pipeline(*((command[0], key, *command[1:], HOUR_MS) for key in keys))
+    assert replies[0] in (1, b"1") and replies[-1].code == "OOM"
+    assert data_bytes(node) < limit + RESERVE / 2
+    assert node.call("SET", "library lock", "worker", "NX", "PX", 30_000) == "OK"
     check_locks(node)
+    # Changing a TTL takes no memory, and an expiry in the past frees some.
+    assert node.pipeline(["PEXPIRE", keys[0], 2 * HOUR_MS], ["PEXPIRE", keys[-1], -1]) == [1, 1]
 
 
 def test_cached_replies_of_paused_clients_leave_the_reserve(new_cluster, new_node):

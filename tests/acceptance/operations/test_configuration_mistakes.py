@@ -227,3 +227,9 @@ def test_init_overrides_no_default_of_the_client_section(tmp_path):
     run(BIN / "raftkvd", "init", "--dir", tmp_path, "127.0.0.1")
     client = tomllib.loads((tmp_path / "node1.toml").read_text()).get("client", {})
     assert not {"always_primary", "cluster_view", "unavailable_error"} & set(client)
+
+
+def test_member_in_single_brackets_gets_the_remedy(tmp_path):
+    path = tmp_path / "node.toml"
+    path.write_text('id = 1\n[cluster.node]\nid = 1\npeer = "a:1"\nclient = "a:2"\n')
+    assert "write [[cluster.node]]" in run(BIN / "raftkvd", "check", "-c", path, code=2)

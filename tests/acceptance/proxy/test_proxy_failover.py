@@ -17,6 +17,7 @@ from client_proxy import (
     SHORT_TIMEOUT_S,
     Links,
     Proxy,
+    node_of,
 )
 from harness import (
     DEFAULT_ELECTIONS,
@@ -105,11 +106,6 @@ def codes(replies):
 
 def split(*lines):
     return [line.split() for line in lines]
-
-
-def node_of(cluster, client):
-    fields = client.call("INFO", "server").split()
-    return next(node for node in cluster.nodes if b"tcp_port:%d" % node.port in fields)
 
 
 def ready_nodes(proxy):
@@ -1025,13 +1021,13 @@ def test_restore_closes_only_connections_with_state_from_the_old_cluster(new_clu
     wait_for_log(proxy.log, "another cluster")
 
 
-def test_lettuce_has_its_cached_keys_invalidated_by_name_at_a_failover(new_cluster):
-    """Its `CacheFrontend` ignores an invalidation without keys."""
+def test_cached_keys_are_invalidated_by_name_at_a_failover(new_cluster):
+    """Lettuce and Redisson ignore an invalidation without keys."""
     cluster = new_cluster(3).start()
     proxy = Proxy(cluster).start()
     client = proxy.connect()
     node = node_of(cluster, client)
-    client.pipeline(*split("HELLO 3", "CLIENT SETINFO lib-name Lettuce", "CLIENT TRACKING ON"))
+    client.pipeline(*split("HELLO 3", "CLIENT TRACKING ON"))
     client.pipeline(*split("GET user:1", "MGET user:2 user:3", "MULTI", "HGETALL cart:1", "EXEC"))
     proxy.call("SET", "user:2", "changed")
     assert client.read() == [b"invalidate", [b"user:2"]]

@@ -235,7 +235,7 @@ def test_thousands_of_answered_writes_run_once_although_a_copy_times_out_too(sce
     commands, wait = pushes(3000), LONG_WAIT
     client = scene.server.connect()
     # The pause lets the whole pipeline arrive before any of it is answered.
-    scene.node.call("CLIENT", "PAUSE", int(TIMEOUT_S * 1000), "WRITE")
+    scene.node.call("CLIENT", "PAUSE", int(TIMEOUT_S * 1000), "WRITE", "NODE", "self")
     client.sendall(encode(*commands[:1500]))
     wait_for("the server to read", lambda: not has_unread_request(scene.server))
     client.sendall(encode(*commands[1500:], wait))
@@ -279,7 +279,7 @@ def test_writes_around_a_wait_for_replicas_run_once(scene):
 
 @on_each_route
 def test_write_that_a_pause_holds_runs_once(scene):
-    scene.node.call("CLIENT", "PAUSE", int(TIMEOUT_S * 1000), "WRITE")
+    scene.node.call("CLIENT", "PAUSE", int(TIMEOUT_S * 1000), "WRITE", "NODE", "self")
     scene.give_up(send(scene.server, ("INCR", "a")))
     client = send(scene.server, ("INCR", "a"))
     scene.node.call("CLIENT", "UNPAUSE")
@@ -332,7 +332,7 @@ def test_discarded_select_does_not_hide_a_resend(scene):
 @pytest.mark.parametrize("count", [3900, 4100, 4300, 20000])
 def test_long_pipeline_of_a_client_that_closes_at_once_runs_whole(scene, count):
     client = scene.server.connect()
-    scene.node.call("CLIENT", "PAUSE", 600, "WRITE")
+    scene.node.call("CLIENT", "PAUSE", 600, "WRITE", "NODE", "self")
     client.sendall(encode(*pushes(count)), socket.MSG_MORE)
     client.shutdown(socket.SHUT_WR)
     assert read(client, count) == list(range(1, count + 1))
@@ -431,6 +431,65 @@ def test_write_that_the_proxy_only_held_succeeds_when_it_is_resent(scene):
     assert scene.counts("a") == [1]
 
 
+def send_and_close(server, *commands):
+    with server.connect() as client:
+        client.sendall(encode(*commands), socket.MSG_MORE)
+
+
+@on_each_route
+def test_client_that_sends_until_it_times_out_runs_each_write_once(scene):
+    client, commands = send(scene.server, LONG_INCR), []
+    scene.wait_for_script()
+    for number in range(20):
+        time.sleep(PATIENCE_S / 20)
+        commands += [("RPUSH", "jobs", str(number))]
+        client.sendall(encode(commands[-1]))
+    client.close()
+    first, *replies = scene.resend(LONG_INCR, *commands)
+    assert first == REFUSAL
+    assert_pushed_once(scene, commands, replies)
+
+
+@on_each_route
+def test_write_runs_once_if_the_server_gets_no_cpu_until_after_its_resend(scene):
+    client = scene.server.connect()
+    client.call("SET", "n", 0)
+    with paused([scene.server]):
+        client.sendall(encode(("INCR", "n")))
+        time.sleep(REDIS_RB_TIMEOUT_S)
+        client.close()
+        copy = send(scene.server, ("INCR", "n"))
+    assert read(copy) == [REFUSAL]
+    assert scene.counts("n") == [1]
+
+
+@on_each_route
+@pytest.mark.parametrize("before", [[], [("HELLO", 2, "AUTH", "default", "any")], [("SELECT", 0)]])
+def test_writes_of_clients_that_close_at_once_run_after_a_long_script(scene, before):
+    send(scene.node, LONG_INCR)
+    scene.wait_for_script()
+    time.sleep(PATIENCE_S)
+    for _ in range(5):
+        send_and_close(scene.server, *before, ("INCR", "a"))
+    scene.server.call("PING")
+    scene.end_script()
+    wait_for("all writes", lambda: scene.counts("a") == [5])
+
+
+@on_each_route
+@pytest.mark.parametrize("mode", ["close", "OFF", "SKIP"])
+def test_identical_write_runs_if_nobody_would_read_its_refusal(scene, mode):
+    scene.abandon(LONG_INCR)
+    assert scene.server.call("PING") == "PONG"
+    scene.end_script()
+    if mode == "close":
+        send_and_close(scene.server, LONG_INCR)
+    else:
+        send(scene.server, ("CLIENT", "REPLY", mode), LONG_INCR)
+    wait_for("the write", lambda: scene.counts("n") == [2])
+    assert scene.resend(LONG_INCR) == [REFUSAL]
+
+
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("resends") / "cluster", 3, LONG_REQUESTS) as cluster:
@@ -467,3 +526,15 @@ def test_clients_that_resend_while_the_majority_is_away_count_once(cluster, clea
     assert set(errors) <= {"INDOUBT", "LOADING"}, replies
     (total,) = counts(server, key)
     assert count - len(errors) <= total <= count - errors.count("LOADING"), replies
+
+
+@pytest.mark.slow
+def test_proxy_keeps_the_writes_of_clients_that_close_while_the_leader_hangs(new_cluster):
+    cluster = new_cluster(3).start()
+    proxy = Proxy(cluster).start()
+    proxy.call("SET", "sent", 0)
+    with paused(cluster.leader_first()[:1]):
+        for _ in range(40):
+            send_and_close(proxy, ("INCR", "sent"))
+            time.sleep(0.05)
+        wait_for("all writes", lambda: proxy.call("GET", "sent") == b"40")

@@ -232,3 +232,9 @@ class Links:
     def _wait_until_open(self, link):
         with self._changed:
             self._changed.wait_for(lambda: link not in self._cuts)
+
+
+def node_of(cluster, client):
+    """The node to which a client of the proxy is linked."""
+    fields = client.call("INFO", "server").split()
+    return next(node for node in cluster.nodes if b"tcp_port:%d" % node.port in fields)

@@ -13,6 +13,7 @@ mod locks;
 mod marks;
 mod mutants;
 mod neighbours;
+mod pause;
 mod protection;
 mod slowness;
 mod two_clusters;

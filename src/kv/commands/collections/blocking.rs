@@ -34,7 +34,7 @@ pub struct Retry<'a>(pub Args<'a>);
 
 impl<'a> Retry<'a> {
     /// Its form as the handler's result.
-    pub(super) fn into_reply(self) -> Reply {
+    pub fn into_reply(self) -> Reply {
         Reply::Text(encode_args(self.0))
     }
 

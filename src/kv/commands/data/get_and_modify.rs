@@ -50,6 +50,7 @@ fn getex(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         NewExpiry::Persist => drop(store.set_deadline(key, None)),
         NewExpiry::Set(lifetime) => {
             let deadline = store.deadline_of(lifetime, "getex")?;
+            crate::reserve::admit_deadline(store, &item, deadline)?;
             store.set_deadline(key, Some(deadline));
         }
     }

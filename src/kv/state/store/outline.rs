@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raftkv_base::limits::Sizes;
-use raftkv_base::types::{Lineage, Revision};
+use raftkv_base::types::{ClusterTime, Lineage, Revision};
 use raftkv_proto::notify::NotifyFlags;
 
 use super::Store;
@@ -13,6 +13,7 @@ use crate::engine::work::Work;
 use crate::state::history::History;
 use crate::state::scripts::Environment;
 use crate::state::sessions::Sessions;
+use crate::state::stream_ends::StreamEnds;
 use crate::state::uploads::Uploads;
 use crate::state::user::Users;
 
@@ -50,6 +51,7 @@ impl<'a> Outline<'a> {
         keyspace_events: (Revision, NotifyFlags);
         fenced_for: Option<Lineage> = |store| store.fenced_for;
         unfenced_from: Option<Lineage> = |store| store.unfenced_from;
+        paused_until: ClusterTime = |store| store.paused_until;
         is_mirror: bool;
         has_cache: bool;
         backup_time: Option<u64>;
@@ -59,6 +61,7 @@ impl<'a> Outline<'a> {
 
         // The state from before a trial.
         history: &'a History;
+        stream_ends: &'a StreamEnds = |store| &store.stream_ends;
         totals: Totals;
         committed_bytes: usize;
         committed_revision: Revision;

@@ -23,6 +23,8 @@ impl Store {
     pub(crate) const FENCE_MARKER: [u8; 8] = 10u64.to_le_bytes();
     /// The same for [`Store::unfenced_from`].
     pub(crate) const UNFENCE_MARKER: [u8; 8] = 12u64.to_le_bytes();
+    /// The same for [`Store::paused_until`].
+    pub(crate) const PAUSE_MARKER: [u8; 8] = 14u64.to_le_bytes();
 
     /// Starts a snapshot of the current state and appends the file's first bytes to `out`. Until it
     /// is finished or abandoned, each change preserves the old data that the snapshot needs.
@@ -36,8 +38,14 @@ impl Store {
         let fences =
             [(Self::FENCE_MARKER, self.fenced_for), (Self::UNFENCE_MARKER, self.unfenced_from)]
                 .map(|(marker, other)| Some([marker, other?.0.to_le_bytes()].concat()));
+        let pause = (self.paused_until > self.clock)
+            .then(|| [Self::PAUSE_MARKER, self.paused_until.0.to_le_bytes()].concat());
         let sections = Sections::new(
-            creations.into_iter().chain(default_limit).chain(fences.into_iter().flatten()),
+            creations
+                .into_iter()
+                .chain(default_limit)
+                .chain(fences.into_iter().flatten())
+                .chain(pause),
             self.sessions.captured(),
             self.leases.captured(),
             self.uploads.captured(),

@@ -79,14 +79,6 @@ impl Backend {
         raft.membership().members().iter().map(|member| member.id).filter(|id| raft.has_link(*id))
     }
 
-    /// Applies a `notify-keyspace-events` that could not be replicated to this node.
-    #[inline]
-    pub(crate) fn adopt_unstored_events(&mut self) {
-        if let Some(events) = self.clients.unstored_events.take() {
-            self.subscriptions.events.set_unstored(&self.replica, Some(events));
-        }
-    }
-
     pub(crate) fn role(&self) -> Role {
         match self.replica.raft().role() {
             _ if self.replica.raft().is_recovering() => Role::Recovering,

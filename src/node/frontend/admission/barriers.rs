@@ -97,7 +97,7 @@ impl Admission<'_> {
                 backend.subscriptions.is_subscriber(id) && (!has_passed || client.writing > 0);
             let runs_during_scripts = command.flags.contains(Flags::ALLOW_BUSY);
             waits.then_some(if runs_during_scripts { Reason::Delivery } else { Reason::Freshness })
-        } else if subscribes(command) && client.writing > 0 {
+        } else if starts_listening(call) && client.writing > 0 {
             // It must not receive the messages of the connection's own earlier writes.
             Some(Reason::Freshness)
         } else if has_passed {
@@ -111,7 +111,7 @@ impl Admission<'_> {
             // A proxy repeats a watch with the revisions at which it started.
             (client.block.queued().is_none() && client.block.carried.is_none())
                 .then_some(Reason::Watch)
-        } else if subscribes(command) {
+        } else if starts_listening(call) {
             (!is_on(Mutation::SubscribesAtOnce)).then_some(Reason::Freshness)
         } else if command.name == "kwatch" {
             // A revision that a current node has not reached is from another cluster.
@@ -153,6 +153,12 @@ fn needs_current_state((command, args): CommandArgs<'_>) -> bool {
 
 pub(crate) fn is_watch(command: &Spec) -> bool {
     command.name == "watch"
+}
+
+/// Whether it asks for the messages or changes from now on.
+fn starts_listening((command, args): CommandArgs<'_>) -> bool {
+    subscribes(command)
+        || command.name == "kwatch" && watches::parse(args).is_ok_and(|watch| watch.from.is_none())
 }
 
 fn subscribes(command: &Spec) -> bool {

@@ -7,8 +7,8 @@
 //! and they do the same.
 //!
 //! During a long script, new writes also stay on their own node instead of going to the leader.
-//! There they can still be dropped when their client closes its connection, so that its resend succeeds.
-//! The unsent writes of a client that [gives up](raftkv_commands::abandoned) are dropped at any time.
+//! There they can still be dropped if their client [gives up](raftkv_commands::abandoned), so that its
+//! resend succeeds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,16 +35,15 @@ pub(crate) struct Busy {
     seen: Option<Instant>,
     /// Whether the leader has asked this node to hold new writes back. A timer resets it.
     pub(crate) is_held_by_leader: bool,
+    /// Whether `CLIENT PAUSE` holds the cluster's writes. Those that have left this node wait too.
+    pub(crate) is_paused: bool,
     holds_writes: bool,
     /// When this leader last sent a note, and whether that note asked followers to hold writes
     /// back.
     announced: (Instant, bool),
     /// The clients that have given up in this turn. Their unsent writes are dropped before any
     /// command is routed, because the copy of a dropped write must not be refused as a resend.
-    given_up: BTreeSet<ClientId>,
-    /// The other clients that have closed their connection in this turn, while writes are held. Their
-    /// unsent writes are dropped at the end of the turn, with those that arrived with the close.
-    closed: BTreeSet<ClientId>,
+    pub(crate) given_up: BTreeSet<ClientId>,
 }
 
 impl Busy {
@@ -73,18 +72,13 @@ impl Busy {
         (self.seen, self.is_held_by_leader) = (Some(now), holds_writes);
     }
 
-    pub(crate) fn client_closed(&mut self, id: ClientId, has_given_up: bool) {
-        if has_given_up {
-            self.given_up.insert(id);
-        } else if self.holds_writes {
-            self.closed.insert(id);
-        }
-    }
-
     /// Whether [`Busy::track`] must run even in a turn that leaves no work.
     #[inline]
     pub(super) fn is_tracking(&self) -> bool {
-        self.working_since.is_some() || self.is_held_by_leader || self.holds_writes
+        self.working_since.is_some()
+            || self.is_held_by_leader
+            || self.holds_writes
+            || self.is_paused
     }
 
     /// Decides at the end of a turn whether to postpone timeouts and to hold writes back.
@@ -101,8 +95,8 @@ impl Busy {
             && raft.leader().is_some_and(|id| raft.is_leader() || raft.has_link(id));
         let is_long = has_lasted(&mut self.working_since, is_working, now) && is_live;
         let is_long_script = has_lasted(&mut self.script_since, runs_script, now);
-        self.holds_writes = is_long_script || self.is_held_by_leader;
-        if is_long {
+        self.holds_writes = is_long_script || self.is_held_by_leader || self.is_paused;
+        if is_long || self.is_paused && is_live {
             self.seen = Some(now);
         }
         // A read-only script on the leader does not stop it from appending the writes of other
@@ -134,20 +128,6 @@ impl DataPath {
             let given_up = std::mem::take(&mut self.busy.given_up);
             self.drop_writes_of(given_up, clients, effects);
             clients.forget_departed();
-        }
-    }
-
-    /// Drops the unsent writes of all clients that have closed their connection in this turn.
-    #[inline]
-    pub(super) fn drop_writes_of_closed(
-        &mut self,
-        clients: &mut Clients,
-        effects: &mut Vec<Effect>,
-    ) {
-        self.drop_abandoned_writes(clients, effects);
-        if !self.busy.closed.is_empty() {
-            let closed = std::mem::take(&mut self.busy.closed);
-            self.drop_writes_of(closed, clients, effects);
         }
     }
 

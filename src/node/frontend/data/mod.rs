@@ -511,7 +511,7 @@ impl DataPath {
         let is_working = self.is_store_busy(&backend.replica)
             || backend.replica.is_sequencing(now, commit_time)
             || backend.can_apply();
-        self.drop_writes_of_closed(&mut backend.clients, effects);
+        self.drop_abandoned_writes(&mut backend.clients, effects);
         if is_working || self.busy.is_tracking() {
             self.busy.track(backend, now, is_working, self.runs_script(&backend.replica), effects);
         }

@@ -17,7 +17,7 @@ use raftkv_proto::proxy::Note;
 use raftkv_proto::reply::{Reply, escape_echo};
 use raftkv_replica::Replica;
 
-use super::{Handlers, NodeCall};
+use super::{Handlers, LATER, NodeCall};
 use crate::assembly::backend::Backend;
 use crate::clients::Client;
 use crate::effect::Effect;
@@ -128,16 +128,35 @@ pub(crate) fn kill(
 }
 
 fn pause(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    let (ms, paused) = clients::pause(args)?;
-    if call.waits.pause.begin(&mut call.waits.timers, call.now, ms, paused) {
+    let clients::Pause { ms, mode, covers_cluster } = clients::pause(args)?;
+    if covers_cluster && call.backend.replica.logged_command_set().pauses_cluster() {
+        let origin = call.slot()?;
+        call.backend.submit_admin(call.now, origin, args, call.effects);
+        call.waits.pause.cause = ("CLIENT PAUSE", call.backend.clients.sender(call.id));
+        return LATER;
+    }
+    if covers_cluster && call.backend.replica.raft().membership().members().len() > 1 {
+        return Err("ERR pausing the cluster needs command set 10; run `rkv-cli raft finalize`, or add NODE SELF on each node".into());
+    }
+    if call.waits.pause.begin(&mut call.waits.timers, call.now, ms, mode) {
         call.waits.pause.cause = ("CLIENT PAUSE", call.backend.clients.sender(call.id));
     }
     Ok(Reply::OK)
 }
 
-fn unpause(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+/// This node may not have applied the cluster's pause yet, so it asks the leader whenever it has one.
+fn unpause(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     call.waits.pause.end(&mut call.waits.timers, &mut call.backend.clients, &call.backend.replica);
-    Ok(Reply::OK)
+    let asks_leader = call.waits.pause.covers_cluster(call.now)
+        || call.backend.replica.logged_command_set().pauses_cluster()
+            && call.origin.is_some()
+            && call.backend.check_following().is_ok();
+    if !asks_leader {
+        return Ok(Reply::OK);
+    }
+    let origin = call.slot()?;
+    call.backend.submit_admin(call.now, origin, args, call.effects);
+    LATER
 }
 
 fn set_reply_mode(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {

@@ -14,7 +14,6 @@ use raftkv_proto::reply::{Reply, escape_echo};
 
 use super::{Handlers, LATER, NodeCall, ProcessControl, acl};
 use crate::assembly::backend::Backend;
-use crate::clients::StoringEvents;
 use crate::effect::Effect;
 use crate::frontend::access;
 use crate::replies::not_executed;
@@ -33,45 +32,37 @@ fn set(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let names_events = sets_keyspace_events(spec, args);
     let events = changed.client.notify_keyspace_events;
     if names_events {
+        if call.origin.is_none() {
+            return Err(format!("ERR {KEYSPACE_EVENTS} applies to the whole cluster, so set it outside a transaction").into());
+        }
+        let is_current = call.routing.barrier.is_some()
+            && !backend.is_out_of_service()
+            && backend.check_following().is_ok();
+        if !is_current {
+            return Ok(not_executed("this node is unavailable"));
+        }
         changed.client.notify_keyspace_events = backend.config.client.notify_keyspace_events;
     }
     backend.telemetry.configure(&changed);
     backend.config = changed;
     backend.update_memory_limit();
     backend.check_health_soon();
-    let can_move = args.len() == 4 && backend.clients.is_proxied(call.id);
-    if names_events { store_events(call, events, can_move) } else { Ok(Reply::OK) }
+    if names_events { store_events(call, events) } else { Ok(Reply::OK) }
 }
 
-/// Logs a new `notify-keyspace-events`, or applies it to this node alone if that is impossible.
-/// `can_move` means that a proxy would repeat the command on another node.
-fn store_events(call: &mut NodeCall<'_>, events: NotifyFlags, can_move: bool) -> Outcome {
-    let backend = &mut *call.backend;
-    let is_current = call.routing.barrier.is_some()
-        && !backend.is_out_of_service()
-        && backend.check_following().is_ok();
-    let obstacle = match call.origin {
-        None => "it was sent in a transaction",
-        _ if !is_current && can_move => return Ok(not_executed("this node is unavailable")),
-        _ if !is_current => "this node is unavailable",
-        Some(origin) => {
-            let replaced = backend.replica.outline().keyspace_events().0.to_string();
-            let words = ["CONFIG", "SET", KEYSPACE_EVENTS, &events.to_string(), &replaced];
-            let command = Owned::new(&STORE_EVENTS, words);
-            let client = call.client();
-            client.writing += 1;
-            client.storing_events = Some(StoringEvents { origin, events, can_move });
-            // Nodes adopt the setting between entries, so it gets a batch of its own.
-            call.data.gateway.end_batch();
-            let logged = (command.spec, command.args());
-            call.data.push_scoped(call.backend, call.now, origin, logged, command.spec);
-            call.data.gateway.end_batch();
-            return LATER;
-        }
-    };
-    backend.clients.keep_events_unstored(events, obstacle);
-    backend.adopt_unstored_events();
-    Ok(Reply::OK)
+/// Logs a new `notify-keyspace-events`.
+fn store_events(call: &mut NodeCall<'_>, events: NotifyFlags) -> Outcome {
+    let origin = call.slot()?;
+    let replaced = call.backend.replica.outline().keyspace_events().0.to_string();
+    let words = ["CONFIG", "SET", KEYSPACE_EVENTS, &events.to_string(), &replaced];
+    let command = Owned::new(&STORE_EVENTS, words);
+    call.client().writing += 1;
+    // Nodes adopt the setting between entries, so it gets a batch of its own.
+    call.data.gateway.end_batch();
+    let logged = (command.spec, command.args());
+    call.data.push_scoped(call.backend, call.now, origin, logged, command.spec);
+    call.data.gateway.end_batch();
+    LATER
 }
 
 fn with_parameters(
@@ -127,9 +118,6 @@ pub(crate) fn finish_reload(
     effects: &mut Vec<Effect>,
 ) -> Result<Changes, String> {
     let result = loaded.map(|loaded| backend.config.reload(&loaded, process.most_clients));
-    if result.is_ok() {
-        backend.subscriptions.events.set_unstored(&backend.replica, None);
-    }
     backend.telemetry.configure(&backend.config);
     backend.clients.configure(&backend.config);
     backend.check_health_soon();

@@ -29,6 +29,7 @@ pub(crate) const HANDLERS: Handlers = &[
     ("proxy|rewatch", rewatch),
     ("proxy|resume", resume),
     ("proxy|waited", shorten_wait),
+    ("proxy|queued", keep_place),
 ];
 
 fn is_set(args: Args<'_>, position: usize) -> bool {
@@ -129,9 +130,18 @@ fn rewatch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     Ok(Reply::OK)
 }
 
+fn milliseconds(args: Args<'_>) -> Result<u64, CommandError> {
+    let ms = args.get(2).and_then(parse_integer).and_then(|it| u64::try_from(it).ok());
+    ms.ok_or(CommandError::NotAnInteger)
+}
+
 fn shorten_wait(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    let waited_ms = args.get(2).and_then(parse_integer).and_then(|it| u64::try_from(it).ok());
-    call.client().waited_ms = waited_ms.ok_or(CommandError::NotAnInteger)?;
+    call.client().waited_ms = milliseconds(args)?;
+    Ok(Reply::OK)
+}
+
+fn keep_place(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    call.client().queued_ms = milliseconds(args)?;
     Ok(Reply::OK)
 }
 

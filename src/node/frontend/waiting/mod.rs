@@ -47,8 +47,12 @@ use crate::effect::Effect;
 /// What happens when a deadline passes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Timer {
+    /// A client whose command repeats an abandoned write has stayed long enough to read an error.
+    Copy(ClientId),
     /// This node stops leaving the elements of a queue to waiters on other nodes.
     Deferral(Deferral),
+    /// The cluster's `CLIENT PAUSE` ends, which the turn notices by itself.
+    ClusterPause,
     /// `CLIENT PAUSE` ends.
     Pause,
     /// The command that blocks this connection times out.
@@ -171,6 +175,8 @@ impl Waits {
             },
             Timer::Places => self.blocking.places.age(timers, now),
             Timer::Pause => self.pause.end(timers, &mut backend.clients, &backend.replica),
+            Timer::Copy(id) => backend.clients.resume_copy(id),
+            Timer::ClusterPause => {}
             Timer::LeaderBusy => data.busy.is_held_by_leader = false,
             Timer::ScriptKill(number) => {
                 self.kills.answer(timers, &mut backend.clients, number, None, effects)

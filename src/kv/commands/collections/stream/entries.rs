@@ -235,6 +235,7 @@ pub(crate) fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             next <= high,
             "ERR The ID specified in XADD is equal or smaller than the target stream top item",
         )?;
+        call.store_mut().note_stream_end(args[0], meta.last);
         (meta.last, meta.added) = (next.max(low), meta.added.saturating_add(1));
         meta.put_at(call.store_mut(), &mut stream, &cursor);
         let rank = stream.insert(call.store_mut(), (&entry_key(meta.last), &layout::pack(rest)));

@@ -92,6 +92,7 @@ impl Waiters {
         };
         let is_half_closed = client.is_half_closed;
         let waited = Duration::from_millis(std::mem::take(&mut client.waited_ms));
+        let queued = waited.max(Duration::from_millis(std::mem::take(&mut client.queued_ms)));
         origin.scope.may_block = true;
         backend.clients.block(origin, Event::Data);
         if self.is_empty() {
@@ -108,7 +109,7 @@ impl Waiters {
             ms => now.after(Duration::from_millis(ms.min(1 << 40)).saturating_sub(waited)),
         };
         let place = wanted.holder.and_then(|holder| self.places.take(holder));
-        let arrival = self.order.arrive(backend.replica.raft().guess_cluster_time(now), waited);
+        let arrival = self.order.arrive(backend.replica.raft().guess_cluster_time(now), queued);
         let waiter = Waiter {
             origin,
             mark: routing.mark,
@@ -117,6 +118,7 @@ impl Waiters {
             wanted,
             keys,
             ticket: self.last_ticket,
+            delay: (!waited.is_zero()).then_some((now, waited)),
             arrival: place.map_or(arrival, |place| place.min(arrival)),
             until,
             timeout_reply: Reply::NilArray,
@@ -232,6 +234,11 @@ impl Waiters {
                 );
                 let error = Reply::Error(error.into());
                 self.answer(timers, &mut backend.clients, id, error, effects);
+            } else if let Some(earlier) = waiter.backdate(backend, now, &reply) {
+                backend.clients.notify_proxy(id, Note::Rewritten(earlier.args()), effects);
+                let reply = Retry(earlier.args()).into_reply();
+                self.resume_waiting(timers, backend.replica.id(), id, &reply, false);
+                self.attempt(timers, data, backend, now, (id, true), effects);
             } else if is_empty || is_refused {
                 if let Some(Retry(args)) = Retry::of(&reply)
                     && args != waiter.command.args()

@@ -1,9 +1,10 @@
 //! One client in a blocking command.
 
 use raftkv_base::testing::bugs::{Mutation, is_on};
-use raftkv_base::types::{Instant, LogIndex};
+use raftkv_base::types::{ClusterTime, Instant, LogIndex};
+use raftkv_commands::collections::blocking::with_wait;
 use raftkv_commands::logged::Owned;
-use raftkv_kv::commands::collections::blocking::Wanted;
+use raftkv_kv::commands::collections::blocking::{Retry, Wanted};
 use raftkv_kv::commands::data::lock::Holder;
 use raftkv_kv::state::store::Store;
 use raftkv_proto::frame::SessionMark;
@@ -32,6 +33,8 @@ pub(crate) struct Waiter {
     pub(crate) command: Owned,
     pub(crate) wanted: Wanted,
     pub(crate) keys: Vec<Key>,
+    /// When it has arrived, and for how long a proxy had held it or tried other nodes by then.
+    pub(crate) delay: Option<(Instant, std::time::Duration)>,
     pub(crate) arrival: Arrival,
     /// Orders it among the waiters of this node that have the same arrival.
     pub(crate) ticket: u64,
@@ -52,7 +55,35 @@ pub(crate) struct Waiter {
     pub(crate) waker: Option<Waker>,
 }
 
+/// Estimates of the cluster clock are rounded down, and must not make an earlier entry look new.
+const CLOCK_MARGIN_MS: u64 = 2;
+
 impl Waiter {
+    /// The `XREAD` in which each `$` is the stream's last ID at the time that its client sent it, if a
+    /// stream has grown since. `reply` is the result of an attempt, and has the present last IDs.
+    pub(crate) fn backdate(&self, backend: &Backend, now: Instant, reply: &Reply) -> Option<Owned> {
+        let ((arrived, delay), Retry(present)) = (self.delay?, Retry::of(reply)?);
+        let waited = now.since(arrived) + delay;
+        let time = backend
+            .replica
+            .raft()
+            .guess_cluster_time(now)
+            .0
+            .checked_sub(waited.as_millis() as u64)?;
+        let (sent, ends) = (self.command.args(), backend.replica.outline().stream_ends());
+        let streams = with_wait(self.command.spec, sent, |wait| wait.keys.len())?;
+        let mut args: Vec<Vec<u8>> = present.iter().map(<[u8]>::to_vec).collect();
+        let is_open = |at: &usize| sent.get(*at) == Some(b"$");
+        let mut has_grown = false;
+        for at in (args.len() - streams..args.len()).filter(is_open) {
+            let stream = (self.origin.scope.database, sent.get(at - streams)?);
+            if let Some(id) = ends.at(stream, ClusterTime(time + CLOCK_MARGIN_MS)) {
+                (args[at], has_grown) = (id.into_bytes(), true);
+            }
+        }
+        has_grown.then(|| Owned::new(self.command.spec, args))
+    }
+
     /// Sends an attempt down the data path.
     pub(crate) fn route(
         &self,
