@@ -125,11 +125,12 @@ function hold(lease, token, lineage) {
     const sentAt = now();
     const isOwn = await lease.renewIf(["REV", key, token], ended, renewalLimit);
     const current = await connection.lineage(ended, renewalLimit);
+    if (!isHeld()) return;
     connection.recover();
     // A restored cluster can have the key, while the original grants the lock to another client.
     if (lineage && current && current !== lineage) lose("another cluster answers at this address");
     else if (!isOwn) lose("it expired, or another client changed or deleted it");
-    else if (isHeld()) lease.renewedAt = sentAt;
+    else lease.renewedAt = sentAt;
   }
 
   async function keepRenewing() {

@@ -132,7 +132,7 @@ class Registry:
     """The instances of one service. Each is the key `prefix + instance`."""
 
     def __init__(self, client: redis.Redis, prefix: str, ttl: float = 10) -> None:
-        self._runtime, self._prefix, self._ttl = Threads(client), prefix, checked_ttl(ttl)
+        self._runtime, self._prefix, self._ttl = (Threads(client), prefix, checked_ttl(ttl))
 
     def register(self, instance: str, value: str, timeout: float | None = 30) -> Registration:
         entry = Entry(self._runtime, self._prefix + instance, self._ttl)

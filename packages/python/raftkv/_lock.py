@@ -87,13 +87,15 @@ class Hold(Lease[Event]):
             except Exception as error:  # noqa: BLE001
                 await self.back_off(error, self.retry_delay)
                 continue
+            if self.loss():
+                return
             self.recover()
             # A restored cluster can have the key, while the original grants the lock to another.
             if lineage and self.lineage and lineage != self.lineage:
                 self.reason = "another cluster answers at this address"
             elif not is_own:
                 self.reason = "it expired, or another client changed or deleted it"
-            if self.loss():
+            if self.reason:
                 return
             self.renewed_at = sent_at
 

@@ -72,7 +72,7 @@ class Entry(Lease[Event]):
 
     async def work(self) -> None:
         while not self.stopped.is_set():
-            sent_at, update = time.monotonic(), self.updates[0] if self.updates else None
+            sent_at, update = (time.monotonic(), self.updates[0] if self.updates else None)
             try:
                 if update:
                     await self.store(update.value, limit=REQUEST_S)

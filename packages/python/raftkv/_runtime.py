@@ -58,7 +58,9 @@ class Runtime(ABC, Generic[Event]):
 
     def new_socket(self, timeout: float | None) -> Socket:
         pool = self.client.connection_pool
-        settings = {k: v for k, v in pool.connection_kwargs.items() if not k.startswith(POOL_SETTINGS)}
+        settings = {
+            k: v for k, v in pool.connection_kwargs.items() if not k.startswith(POOL_SETTINGS)
+        }
         timeouts = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
         return pool.connection_class(**settings | OVERRIDES | timeouts)
 

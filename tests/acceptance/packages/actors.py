@@ -64,7 +64,7 @@ def python_env():
 
 class Actor:
     def __init__(self, cleanup, library, server):
-        self.cleanup, self.library, self.server, self.events = cleanup, library, server, []
+        self.cleanup, self.library, self.server, self.events = (cleanup, library, server, [])
         self.session, self.inboxes = 0, {0: self.events}
         self.start()
 

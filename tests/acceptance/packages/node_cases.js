@@ -122,15 +122,16 @@ const cases = {
     const closed = net.createServer((socket) => socket.destroy());
     await once(closed.listen(0, "127.0.0.1").unref(), "listening");
     const user = newClient({}, closed.address().port);
-    for (const begin of [
-      (options) => new Registry(user, "web:").register("a", "1", options),
-      (options) => new Lock(user, "lock").acquire(options),
-      (options) => new Election(user, "leader").leader(options),
-      (options) => Config.open(user, "c:", options),
-    ]) {
+    const calls = {
+      registry: (key, options) => new Registry(user, key).register("a", "1", options),
+      lock: (key, options) => new Lock(user, key).acquire(options),
+      election: (key, options) => new Election(user, key).leader(options),
+      config: (key, options) => Config.open(user, key, options),
+    };
+    for (const [key, begin] of Object.entries(calls)) {
       const [controller, reason] = [new AbortController(), new Error("shutdown")];
-      process.once("warning", () => controller.abort(reason));
-      await assert.rejects(begin({ signal: controller.signal }), (error) => error === reason && !!error.cause);
+      process.on("warning", ({ message }) => message.includes(`for ${key}`) && controller.abort(reason));
+      await assert.rejects(begin(key, { signal: controller.signal }), (error) => error === reason && !!error.cause);
     }
   },
 
@@ -197,6 +198,13 @@ const cases = {
   async blocked_event_loop() {
     const work = () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1100);
     await assert.rejects(new Lock(client, "lock", { ttl: 1000 }).using(work), LockLostError);
+  },
+
+  async blocked_copy() {
+    using config = await Config.open(client, "c:");
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 7100);
+    assert.match(config.error.message, /not been updated/);
+    await until(() => !config.error);
   },
 
   async hung_renewal() {

@@ -87,7 +87,6 @@ class Relay:
                     far.sendall(encode(command))
                     reply = read_raw(far.input)
                 if fault:
-                    self.opened_at_fault = self.opened
                     self._struck.set()
                 if fault == "late":
                     self._resumed.wait()

@@ -150,6 +150,7 @@ def test_version_is_the_crate_version():
         "errors_of_using",
         "disposal",
         "blocked_event_loop",
+        "blocked_copy",
         "hung_renewal",
         "lost_grant",
         "wait_longer_than_ttl",

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ import redis.asyncio
 from actors import python_env, wait_for_no_leases
 from harness import HOST, MIB, ROOT, TIMEOUT_S, paused, wait_for
 from redis.exceptions import LockError, LockNotOwnedError, NoPermissionError
+from security import CA, install, issue, trusting
 
 PACKAGE = ROOT / "packages/python"
 LONG_TTL = 600
@@ -214,9 +216,28 @@ def test_lock_works_on_other_kinds_of_client(raftkv, node):
     (name,) = single.sentinel_masters()
     sentinel = redis.Sentinel([(HOST, node.port)]).master_for(name)
     sentinel.ping()
-    for client in (single, redis.Redis.from_pool(blocking), sentinel):
+    for client in (single, redis.Redis(connection_pool=blocking), sentinel):
         with client, raftkv.Lock(client, "lock", LONG_TTL) as lock:
             assert client.execute_command("GETREV", "lock")[1] == lock.token
+    blocking.disconnect()
+
+
+def test_connections_have_the_clients_tls_settings_and_database(raftkv, node, tmp_path):
+    async def lock_with_asyncio():
+        async with raftkv.asyncio.Lock(redis.asyncio.from_url(url), "c:lock", LONG_TTL):
+            await asyncio.to_thread(wait_for, "the key", lambda: config.get("lock"))
+            assert not await asyncio.to_thread(raftkv.Lock(client, "c:lock").try_acquire)
+            assert not node.call("EXISTS", "c:lock")
+
+    node.stop()
+    ca = issue(tmp_path / "ca.pem", None, CA)
+    install(node, issue(tmp_path / "node.pem", ca), ca)
+    node.tls = trusting(ca)
+    node.start()
+    node.wait_healthy()
+    url = f"rediss://{node.address}/1?ssl_ca_certs={ca}"
+    with redis.from_url(url) as client, raftkv.Config(client, "c:") as config:
+        asyncio.run(lock_with_asyncio())
 
 
 def test_resignation_ends_a_campaign_that_waits(raftkv, node, client):
@@ -316,6 +337,28 @@ def test_config_reads_smaller_pages_if_values_are_large(raftkv, node, client):
     config.close()
 
 
+def test_caller_that_outlasts_its_grant_waits_again(raftkv, node, client, monkeypatch):
+    async def start(hold, timeout, original=raftkv._lock.Hold.start):
+        await original(hold, timeout)
+        if not node.call("EXISTS", "lock:taken"):
+            node.call("MSET", "lock", "successor", "lock:taken", 1)
+            wait_for("the loss", hold.loss)
+
+    monkeypatch.setattr(raftkv._lock.Hold, "start", start)
+    with suppress(redis.TimeoutError):
+        assert not raftkv.Lock(client, "lock", ttl=1).acquire(3)
+    assert node.call("GET", "lock") == b"successor"
+
+
+@pytest.mark.slow
+def test_config_reports_that_its_callback_holds_it_up(raftkv, client):
+    returns = threading.Event()
+    with raftkv.Config(client, "c:", lambda _: returns.wait(TIMEOUT_S)) as config:
+        wait_for("the error", lambda: "not been updated" in str(config.error))
+        returns.set()
+        wait_for("an update", lambda: not config.error)
+
+
 def test_sentinel_client_needs_no_other_reference(raftkv, node):
     async def scenario():
         sentinel = redis.asyncio.Sentinel([(HOST, node.port)])
@@ -350,6 +393,6 @@ def test_process(node, case):
         program, env=python_env(), capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )
     # A stall can cause a retry, which is logged.
-    errors = [line for line in result.stderr.splitlines() if "no reply" not in line]
+    errors = [line for line in result.stderr.splitlines() if "is retried" not in line]
     assert (result.returncode, errors) == (0, []), result.stderr
     wait_for_no_leases(node)
