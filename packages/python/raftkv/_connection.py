@@ -125,7 +125,10 @@ class Connection(Generic[Event]):
         if self.socket:
             _idle[taken], self.socket = (self.scope(), self.socket), None
         offered.set()
-        with suppress(asyncio.CancelledError):
-            await self.runtime.wait(taken, IDLE_S if taken in _idle else 0)
-        if entry := _idle.pop(taken, None):
+        try:
+            with suppress(asyncio.CancelledError):
+                await self.runtime.wait(taken, IDLE_S if taken in _idle else 0)
+        finally:
+            entry = _idle.pop(taken, None)
+        if entry:
             await self.runtime.disconnect(entry[1])

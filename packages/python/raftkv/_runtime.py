@@ -157,7 +157,17 @@ class Threads(Runtime[threading.Event]):
 
 
 # An event loop keeps only weak references to its tasks.
-_tasks: set[asyncio.Task[None]] = set()
+_tasks: dict[asyncio.AbstractEventLoop, dict[asyncio.Task[None], Job]] = {}
+
+
+def drop_abandoned_tasks() -> None:
+    """Free the sockets of the jobs whose loops were closed without cancelling their tasks."""
+    for loop in filter(lambda it: it.is_closed(), _tasks.copy()):
+        for task, job in _tasks.pop(loop, {}).items():
+            # The application cannot await this task, so asyncio must not log that it has not.
+            task._log_destroy_pending = False  # type: ignore[attr-defined]
+            with suppress(RuntimeError):
+                job.close()
 
 
 class Tasks(Runtime[asyncio.Event]):
@@ -204,9 +214,11 @@ class Tasks(Runtime[asyncio.Event]):
         await asyncio.sleep(seconds)
 
     def spawn(self, job: Job, ended: asyncio.Event | None = None) -> Callable[[], object]:
+        drop_abandoned_tasks()
         task = asyncio.create_task(job, name="raftkv")
-        _tasks.add(task)
-        task.add_done_callback(_tasks.discard)
+        tasks = _tasks.setdefault(task.get_loop(), {})
+        tasks[task] = job
+        task.add_done_callback(tasks.pop)
         if ended:
             task.add_done_callback(lambda _: ended.set())
         return lambda: task.get_loop().is_closed() or task.cancel()

@@ -1,8 +1,10 @@
 """The cases of test_python.py that need a process of their own: python_cases.py PORT CASE"""
 
 import asyncio
+import gc
 import os
 import signal
+import socket
 import sys
 import threading
 import time
@@ -141,6 +143,20 @@ def end_of_the_loop_releases_the_lock():
 
     keys, tasks = [f"lock{number}" for number in range(5)], []
     asyncio.run(main())
+
+
+def loop_closes_without_cancelling_its_tasks():
+    async def main():
+        async with raftkv.asyncio.Lock(redis.asyncio.Redis(**ADDRESS), "lock", LONG_TTL):
+            pass
+
+    for _ in range(20):
+        loop = asyncio.new_event_loop()
+        loop.run_until_complete(main())
+        loop.close()
+    gc.collect()
+    # The last loop's idle connection stays until the package is used again.
+    assert sum(isinstance(it, socket.socket) and it.fileno() >= 0 for it in gc.get_objects()) <= 1
 
 
 if __name__ == "__main__":

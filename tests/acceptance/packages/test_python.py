@@ -385,6 +385,7 @@ def test_sentinel_client_needs_no_other_reference(raftkv, node):
         "asyncio_child_leaves_the_parents_objects_alone",
         "asyncio_config_moves_to_the_next_loop",
         "end_of_the_loop_releases_the_lock",
+        "loop_closes_without_cancelling_its_tasks",
     ],
 )
 def test_process(node, case):

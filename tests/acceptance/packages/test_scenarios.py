@@ -8,7 +8,14 @@ import socket
 import time
 
 import pytest
-from actors import LOCKS, LONG_TTL, PACKAGES, SHORT_TTL, start_actors, wait_for_no_leases
+from actors import (
+    LOCKS,
+    LONG_TTL,
+    PACKAGES,
+    SHORT_TTL,
+    start_actors,
+    wait_for_no_leases,
+)
 from client_proxy import Links, Proxy
 from harness import KIB, MIB, encode, paused, wait_for
 
