@@ -1,34 +1,37 @@
-"""The dashboard in headless Chromium. A script error or a CSP violation fails any test."""
+"""The dashboard's status, keys and login. The files test_dashboard_*.py cover its other parts."""
 
 import json
 import re
 import shlex
-import shutil
 from contextlib import ExitStack
 
+import dashboard
 import pytest
-from harness import LONG_REQUESTS, MIB, STOPWATCH, TIMEOUT_S, encode, paused, wait_for
-from playwright.sync_api import expect, sync_playwright
+from dashboard import (
+    acquire,
+    click,
+    decline,
+    edit,
+    expect_keys,
+    expect_text,
+    hold_listings,
+    intercept_write,
+    join_queue,
+    list_locks,
+    log_in,
+    submit,
+)
+from harness import MIB, STOPWATCH, encode, paused, wait_for
+from playwright.sync_api import expect
 
-CHROMIUM = shutil.which("chromium")
-pytestmark = pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed")
+pytestmark = dashboard.needs_chromium
+context, node, page = dashboard.context, dashboard.node, dashboard.page
 
-# The slow log, clients and scripts refresh when a test calls `refreshTables`, not every 10 s.
-MANUAL_REFRESH = """
-    const schedule = setTimeout;
-    window.setTimeout = (run, delayMs) =>
-        delayMs === 10_000 ? (window.refreshTables = run) : schedule(run, delayMs);
-"""
 # Logging out gives up on another node when a test calls `giveUp`, not after 4 s.
 MANUAL_GIVE_UP = """
     const schedule = setTimeout;
     window.setTimeout = (run, delayMs) =>
         delayMs === 4000 ? void (window.giveUp = run) : schedule(run, delayMs);
-"""
-# The list of locks refreshes at once, not after 2 s.
-FAST_LOCK_REFRESH = """
-    const schedule = setTimeout;
-    window.setTimeout = (run, delayMs) => schedule(run, delayMs === 2000 ? 0 : delayMs);
 """
 # Values, each with the encoding in which the editor opens it.
 AWKWARD_VALUES = {
@@ -47,125 +50,14 @@ AWKWARD_VALUES = {
 }
 
 
-@pytest.fixture(scope="module")
-def context():
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--disable-gpu"])
-        context = browser.new_context(locale="en-US")
-        context.grant_permissions(["clipboard-read", "clipboard-write"])
-        context.set_default_timeout(TIMEOUT_S * 1000)
-        expect.set_options(timeout=TIMEOUT_S * 1000)
-        yield context
-
-
-@pytest.fixture
-def node(new_node):
-    return new_node(LONG_REQUESTS)
-
-
-@pytest.fixture
-def page(context):
-    errors, console = [], []
-    with context.new_page() as page:
-        # The answers to the next questions. Any further question is accepted.
-        page.answers, page.questions = [], []
-        page.on("pageerror", lambda error: errors.append(error))
-        page.on("console", lambda message: console.append(message.text))
-        page.on("dialog", lambda dialog: answer(dialog, page))
-        yield page
-    assert errors + [line for line in console if "Content Security Policy" in line] == []
-
-
-def answer(dialog, page):
-    page.questions.append(dialog.message)
-    if not page.answers or page.answers.pop(0):
-        dialog.accept()
-    else:
-        dialog.dismiss()
-
-
-def click(page, name):
-    page.get_by_role("button", name=name, exact=True).click()
-
-
-def submit(page, action="Save"):
-    click(page, action)
-    expect(page.locator("#editor")).to_be_hidden()
-
-
-def expect_keys(page, *names):
-    expect(page.locator("#keys button")).to_have_text(list(names))
-
-
-def expect_text(page, selector, text):
-    expect(page.locator(selector)).to_contain_text(text)
-
-
-def hold_listings(page, after):
-    """Leave requests for the keys after `after` unanswered, and return the list of them."""
-    held = []
-    page.route(re.compile(f"/kv.*&after={after}$"), lambda route: held.append(route))
-    return held
-
-
-def memory_row(page, name):
-    """The key count and the size."""
-    row = page.locator("#memory tr", has=page.get_by_text(name, exact=True))
-    return row.locator("td").all_inner_texts()[1:3]
-
-
-def edit(page, key):
-    click(page, key)
-    expect(page.locator("#editor")).to_be_visible()
-
-
 def paste(page, text):
     page.evaluate("text => navigator.clipboard.writeText(text)", text)
     page.press("#value", "Control+v")
 
 
-def intercept_write(page, handle):
-    """Pass the route of each write to `handle`."""
-    page.route(re.compile(r"/kv/"), handle)
-
-
 def lose_response(route):
     route.fetch()
     route.abort()
-
-
-def decline(page, action):
-    """Click a button, refuse what the page then asks, and return that question."""
-    page.answers.append(False)
-    with page.expect_event("dialog") as asked:
-        click(page, action)
-    return asked.value.message
-
-
-def list_locks(page, prefix=""):
-    page.fill("#locks-prefix", prefix)
-    click(page, "List locks")
-
-
-def expect_locks(page, *names):
-    expect(page.locator("#locks td:first-child")).to_have_text(list(names))
-
-
-def acquire(node, key, owner, lease=7):
-    return node.call("ACQUIRE", key, owner, 0, "PX", 6_000_000, "LEASE", lease)
-
-
-def join_queue(node, key, owner):
-    """Return a connection that waits for the lock."""
-    client = node.connect()
-    client.sendall(encode(("ACQUIRE", key, owner, 0, "PX", 6_000_000)))
-    wait_for("the waiter", lambda: owner in [it[0] for it in node.call("LOCKINFO", key)[-1]])
-    return client
-
-
-def log_in(page, password):
-    page.fill("#password", password)
-    page.press("#password", "Enter")
 
 
 @pytest.mark.slow
@@ -487,124 +379,6 @@ def test_large_revision_stays_exact(page, node):
 
 
 @pytest.mark.slow
-def test_locks_show_their_holder_and_waiters_and_can_be_broken(page, trio):
-    first, second, third = trio
-    key, name, lease = b"lock:<b>/\xff?", r"lock:<b>/\xff?", 2**63 - 1
-    token = acquire(first, key, b"<img src=x>\xfe", lease)
-    first.pipeline(("HSET", "lock:hash", "field", 1), ("LEASE", "ATTACH", lease, "lock:hash"))
-    first.pipeline(("SET", "lock:plain", 1), ("SET", "other", 1, "EX", 6000))
-    page.set_viewport_size({"width": 360, "height": 740})
-    page.goto(first.url)
-    list_locks(page, "lock:*")
-    expect_locks(page, name, "lock:hash")
-    cells = page.locator("#locks tr:first-child td")
-    remaining, none = re.compile(r"1h \d+m"), "\N{EN DASH}"
-    expect(cells).to_have_text(
-        [name, r"<img src=x>\xfe", str(token), remaining, str(lease), none, "Break"]
-    )
-    with join_queue(third, key, b"<i>next"), join_queue(second, key, b"last\xff"):
-        expect(page.locator("#locks li")).to_have_text(
-            [
-                re.compile(rf"<i>nextnode {third.id}, for \d"),
-                re.compile(rf"last\\xffnode {second.id}, for \d"),
-            ]
-        )
-        assert page.locator("html").evaluate("root => root.scrollWidth") <= 360
-        assert "notices only at its next renewal" in decline(page, f"Break {name}")
-        assert first.call("GETREV", key)[1] == token
-        click(page, f"Break {name}")
-        expect(cells.nth(1)).to_have_text("<i>next")
-        expect(page.locator("#locks li")).to_have_count(1)
-    expect(page.locator("#locks-error")).to_be_hidden()
-
-
-@pytest.mark.slow
-def test_break_spares_a_later_holder_and_reports_failures(page, node):
-    def pass_on(route):
-        node.call("SET", "lock", "second", "EX", 6000)
-        route.continue_()
-
-    token = acquire(node, "lock", "first")
-    page.goto(node.url)
-    list_locks(page)
-    page.route(re.compile("/locks/"), pass_on, times=1)
-    click(page, "Break lock")
-    expect_text(page, "#locks-error", f"token {token} has already ended")
-    expect_text(page, "#locks", "second")
-    page.route(re.compile("/locks/"), lambda route: route.abort(), times=1)
-    click(page, "Break lock")
-    expect_text(page, "#locks-error", "may have been broken")
-    node.call("ACL", "SETUSER", "default", "resetkeys", "%R~*")
-    click(page, "Break lock")
-    expect_text(page, "#locks-error", "not broken. Access denied")
-    assert node.call("GET", "lock") == b"second"
-
-
-@pytest.mark.slow
-def test_large_token_stays_exact(page, node):
-    large = 2**53 + 1
-    waiters = [{"owner": "w", "node": large + 2, "waited_ms": 61_000}] * 12
-    lock = {"key": "k", "owner": '"token":1', "token": large, "lease": None, "waiters": waiters}
-    page.route(re.compile(r"/locks\?"), lambda route: route.fulfill(json={"items": [lock]}))
-    page.goto(node.url)
-    list_locks(page)
-    expect_text(page, "#locks", re.compile(f'"token":1{large}.*{large + 2}, for 1m 1sand 2 more'))
-    with page.expect_request(lambda request: request.method == "DELETE") as sent:
-        click(page, "Break k")
-    assert sent.value.url.endswith(f"&token={large}")
-
-
-@pytest.mark.slow
-def test_locks_that_no_path_can_name_are_guarded_and_can_be_broken(page, node):
-    keys = {"(empty key)": "", ".": ".", "..": ".."}
-    node.pipeline(("SELECT", 3), *(("SET", key, "owner", "EX", 6000) for key in keys.values()))
-    page.goto(f"{node.url}/#db=3")
-    page.select_option("#locks-database", "db 3")
-    list_locks(page)
-    expect_keys(page, *keys)
-    for index, name in enumerate(keys):
-        expect_locks(page, *list(keys)[index:])
-        edit(page, name)
-        assert "may be a lock" in decline(page, "Delete")
-        click(page, "Close")
-        click(page, f"Break {name}")
-        expect_keys(page, *list(keys)[index + 1 :])
-        assert "cannot check whether this key has changed" in page.questions[-1]
-    expect_text(page, "#locks-status", "No locks found")
-
-
-@pytest.mark.slow
-def test_long_search_for_locks_runs_only_on_request(page, node):
-    node.fill(25_000, b"v")
-    names = ["a", *(f"lock:{number:02}" for number in range(99))]
-    node.pipeline(*(("SET", name, "owner", "EX", 6000) for name in names))
-    requests = []
-    page.on("request", lambda request: "/locks?" in request.url and requests.append(request))
-    page.add_init_script(FAST_LOCK_REFRESH)
-    page.goto(node.url)
-    expect_text(page, "#page", "Page 1")
-    assert requests == []
-
-    page.route(re.compile("/locks.*&after="), lambda route: None)
-    list_locks(page)
-    expect_text(page, "#locks-status", "now at key:")
-    click(page, "Stop listing")
-    expect_text(page, "#locks-status", "incomplete")
-    expect_locks(page, "a")
-    page.unroute_all()
-    list_locks(page)
-    expect_text(page, "#locks-status", "does not update")
-    expect_locks(page, *names[:50])
-    requests.clear()
-    node.call("SET", "0", 1)
-    expect(page.locator("#keys button").first).to_have_text("0")
-    assert requests == []
-    click(page, "Next locks")
-    expect_locks(page, *names[50:])
-    expect(page.locator("#locks-next")).to_be_hidden()
-
-
-@pytest.mark.slow
 def test_editor_asks_before_it_ends_a_lock(page, node):
     node.call("SET", "plain", 1)
     page.goto(node.url)
@@ -923,87 +697,6 @@ def test_stream_shows_newest_entries_and_groups(page, node):
 
 
 @pytest.mark.slow
-def test_memory_by_prefix_agrees_with_memory_usage(page, node):
-    values = [f"element-{number:04}" for number in range(2000)]
-    groups = {
-        "celery-task-meta-*": [
-            ("SET", f"celery-task-meta-{task:08x}-0a", "v" * 90, "EX", 600) for task in range(40)
-        ],
-        "bull:mail:*": [("HSET", f"bull:mail:{job}", "data", "v" * 300) for job in range(600)],
-        "bull:sms:*": [("HSET", f"bull:sms:{job}", "data", "v" * 20) for job in range(600)],
-        "list": [("RPUSH", "list", *values)],
-        "set": [("SADD", "set", *values)],
-        "zset": [("ZADD", "zset", *(part for value in values for part in (1, value)))],
-        "stream": [("XADD", "stream", "*", "field", value) for value in values[:300]],
-    }
-    for commands in groups.values():
-        node.pipeline(*commands)
-    page.goto(node.url)
-    click(page, "Measure")
-    expect_text(page, "#memory-status", re.compile(r"Complete: .* 1,244 keys.* 4 collections"))
-    click(page, "bull:*")
-    for name, commands in groups.items():
-        keys = {command[1] for command in commands}
-        usage = sum(node.pipeline(*(("MEMORY", "USAGE", key) for key in keys)))
-        count, size = memory_row(page, name)
-        is_exact = commands[0][0] == "SET"
-        assert (count, size.startswith("≈")) == (str(len(keys)), not is_exact)
-        kib = float(size.strip("≈ KiB"))
-        assert kib == pytest.approx(usage / 1024, rel=0.01 if is_exact else 0.1), name
-    click(page, "Browse zset")
-    expect_keys(page, "zset")
-
-
-@pytest.mark.slow
-def test_memory_counts_a_few_large_hashes_among_many_small_ones(page, node):
-    node.pipeline(*(("HSET", f"user:{number:04}", "name", "v") for number in range(1200)))
-    for number in (100, 700, 1100):
-        node.call("HSET", f"user:{number:04}", "name", b"v" * MIB)
-        node.call("SET", f"user:{number:04}:photo", b"v" * MIB)
-    fields = [part for field in range(500) for part in (field, b"v" * 4096)]
-    node.call("HSET", "user:0900", *fields)
-    page.goto(node.url)
-    click(page, "Measure")
-    expect_text(page, "#memory-status", "Complete: ≈ 8 MiB in 1,203 keys")
-
-
-@pytest.mark.slow
-def test_memory_scan_can_be_stopped(page, node):
-    node.fill(2500, b"v")
-    page.goto(node.url)
-    hold_listings(page, "key:001999")
-    page.fill("#memory-prefix", "key:*")
-    click(page, "Measure")
-    expect_text(page, "#memory-status", re.compile("Measuring.* 2,000 keys"))
-    with page.expect_event("requestfailed", lambda request: "after=" in request.url):
-        click(page, "Stop measuring")
-    expect_text(page, "#memory-status", "Incomplete, without the keys after key:001999")
-    assert memory_row(page, "Other keys")[0] == "1,990"
-    page.select_option("#memory-database", "1")
-    expect(page.locator("#memory tr")).to_have_count(0)
-    click(page, "Measure")
-    expect_text(page, "#memory-status", "Complete: 0 B in 0 keys")
-
-
-@pytest.mark.slow
-def test_memory_starts_from_all_permitted_databases(page, node):
-    node.pipeline(("SET", "small", 1), ("SELECT", 3), *[("RPUSH", "queue", b"v" * MIB)] * 30)
-    page.goto(node.url)
-    click(page, "Measure")
-    expect_text(page, "#memory-status", "Complete: ≈ 30 MiB in 2 keys")
-    names = page.locator("#memory .prefix")
-    expect(names).to_have_text(["db 3", "queue", "db 0"])
-    click(page, "Browse queue")
-    expect_keys(page, "queue")
-    click(page, "db 0")
-    expect(names).to_have_text(["db 3", "queue", "db 0", "small"])
-
-    node.call("ACL", "SETUSER", "default", "-select", "+select|3")
-    click(page, "Measure")
-    expect_text(page, "#memory-status", re.compile("without db 1, db 2, db 4, .* 30 MiB in 2 keys"))
-
-
-@pytest.mark.slow
 def test_charts_fit_the_history_and_mark_elections(page, shared_node):
     now_ms = 1_700_000_000_000
     figures = {
@@ -1065,51 +758,6 @@ def test_election_and_figures_from_before_the_page_was_opened(page, trio):
 
 
 @pytest.mark.slow
-def test_slow_log_clients_and_scripts(page, node):
-    costly = node.call("SCRIPT", "LOAD", "for i = 1, 1e7 do end").decode()
-    node.call("CONFIG", "SET", "slowlog-log-slower-than", 1000)
-    with node.connect() as first, node.connect() as second:
-        first.pipeline(("CLIENT", "SETNAME", "<b>=first"), *[("PING",)] * 5000)
-        first.call("EVAL", "return 1", 0)
-        first.call("EVALSHA", costly, 0, b"<i>\xff")
-        page.set_viewport_size({"width": 360, "height": 740})
-        page.add_init_script(MANUAL_REFRESH)
-        page.goto(node.url)
-        expect_text(page, "#slowlog", rf"{costly} 0 <i>\xff")
-        expect_text(page, "#clients tr:first-child", "<b>=first")
-        expect_text(page, "#scripts tr:first-child", costly)
-        assert page.locator("html").evaluate("root => root.scrollWidth") <= 360
-
-        second.pipeline(("CLIENT", "SETNAME", "second"), *[("PING",)] * 2000)
-        page.evaluate("refreshTables()")
-        expect_text(page, "#clients tr:first-child", "second")
-
-
-@pytest.mark.slow
-def test_busiest_clients_include_closed_connections(page, node):
-    def wait_for_tables():
-        wait_for("the end of a refresh", lambda: page.evaluate("Boolean(window.refreshTables)"))
-
-    def refresh():
-        page.evaluate("() => { const run = refreshTables; refreshTables = null; run(); }")
-
-    page.add_init_script(MANUAL_REFRESH)
-    page.goto(node.url)
-    wait_for_tables()
-    for _ in range(20):
-        node.pipeline(*[("GET", "k")] * 1000)
-    wait_for("the connections to close", lambda: b"cmd=get" not in node.call("CLIENT", "LIST"))
-    refresh()
-    expect_text(page, "#clients tr:first-child", "Closed connections")
-
-    with node.connect() as lasting:
-        wait_for_tables()
-        lasting.pipeline(("CLIENT", "SETNAME", "lasting"), *[("GET", "k")] * 20_000)
-        refresh()
-        expect_text(page, "#clients tr:first-child", "lasting")
-
-
-@pytest.mark.slow
 def test_backtick_in_a_client_name_stays_inside_the_command(page, new_node):
     node = new_node({"limits.max_clients": 40})
     name = "a`reboot`'b"
@@ -1128,20 +776,6 @@ def test_backtick_in_a_client_name_stays_inside_the_command(page, new_node):
         page.goto(node.url)
         command = page.locator("#status code", has_text="CLIENT KILL")
         assert shlex.split(command.text_content())[-4:] == ["NAME", name, "NODE", "SELF"]
-
-
-@pytest.mark.slow
-def test_denied_tables_are_explained_and_not_retried(page, node):
-    node.call("ACL", "SETUSER", "default", "-slowlog", "-client|list")
-    page.add_init_script(MANUAL_REFRESH)
-    page.goto(node.url)
-    expect_text(page, "#slowlog-note", "a user with +slowlog|get")
-    expect_text(page, "#clients-note", "a user with +client|list")
-    expect_text(page, "#scripts-note", "no script")
-    node.call("EVAL", "return 1", 0)
-    page.evaluate("refreshTables()")
-    expect(page.locator("#scripts tr")).to_have_count(1)
-    assert [entry[:2] for entry in node.call("ACL", "LOG")] == [[b"count", 1]] * 2
 
 
 @pytest.mark.slow

@@ -10,13 +10,14 @@
  * @property {number} size Bytes of a string, or elements of a collection.
  * @property {number | null} expiresAtMs On the browser's clock.
  * @property {Bytes | null} value
- * @property {Bytes[][]} elements The first rows of a collection, if they were requested.
+ * @property {number} memoryBytes What the server counts for the key. Only with `details`.
+ * @property {{id: string, remainingMs: number} | null} lease Only with `details`.
  */
 
 /** @typedef {{revision: string, items: Item[], next: Bytes | null}} Page */
 
 /**
- * @typedef {object} Lock A key that can be a lock.
+ * @typedef {object} Lock
  * @property {Bytes} key
  * @property {Bytes | null} owner Null unless the value is a short string.
  * @property {string} token
@@ -314,7 +315,8 @@ const decodeItem = (item) => ({
   ...item,
   key: bytesField(item, "key"),
   value: bytesField(item, "value"),
-  elements: (item.elements ?? []).map((/** @type {any[]} */ row) => row.map(decodeCell)),
+  memoryBytes: item.memory_bytes,
+  lease: item.lease ? { id: item.lease, remainingMs: item.lease_ttl_ms } : null,
   expiresAtMs: "ttl_ms" in item ? Date.now() + item.ttl_ms : null,
 });
 
@@ -347,12 +349,12 @@ export class Database {
   }
 
   /**
-   * @param {{prefix: Bytes, after?: Bytes, limit?: number, keysOnly?: boolean}} range
+   * @param {{prefix: Bytes, after?: Bytes, limit?: number, details?: boolean}} range
    * @param {AbortSignal} signal
    * @returns {Promise<Page>}
    */
-  async list({ prefix, after, limit = SCAN_KEYS, keysOnly = true }, signal) {
-    let path = `kv${this.#query}&keys_only=${keysOnly}&limit=${limit}`;
+  async list({ prefix, after, limit = SCAN_KEYS, details = false }, signal) {
+    let path = `kv${this.#query}&keys_only=true&details=${details}&limit=${limit}`;
     path += `&prefix=${percentEncode(prefix)}`;
     if (after !== undefined) path += `&after=${percentEncode(after)}`;
     const page = await parse(await request(path, { signal }));
@@ -360,12 +362,14 @@ export class Database {
   }
 
   /**
+   * Reads one key with its details.
    * @param {Bytes} key
    * @param {{keysOnly?: boolean, signal?: AbortSignal}} options
    * @returns {Promise<Item | null>}
    */
   async get(key, { keysOnly = false, signal } = {}) {
-    const path = `kv${this.#query}&keys_only=${keysOnly}&limit=1&prefix=${percentEncode(key)}`;
+    let path = `kv${this.#query}&keys_only=${keysOnly}&details=true&limit=1`;
+    path += `&prefix=${percentEncode(key)}`;
     const [item] = (await parse(await request(path, { signal }))).items.map(decodeItem);
     return item?.key === key ? item : null;
   }
@@ -374,16 +378,42 @@ export class Database {
    * @param {Bytes} key
    * @param {Bytes} value
    * @param {string | null} revision The one that the key must have: "0" if it must not exist, or
-   *   null for any.
+   *   null for any. With null, the key must exist, so an expired key is not recreated.
    * @param {number | null} ttlMs Null keeps the TTL, and 0 removes it.
    * @param {string} [lease] The key's lease, which a change of the TTL would otherwise remove.
    */
   async put(key, value, revision, ttlMs, lease) {
     await request(`${this.#path(key)}&keep_ttl=${ttlMs === null}`, {
       method: "PUT",
-      headers: revision === null ? {} : { "If-Match": `"${revision}"` },
+      headers: { "If-Match": revision === null ? "*" : `"${revision}"` },
       body: JSON.stringify({ value_base64: btoa(value), ttl_ms: ttlMs || undefined, lease }),
     });
+  }
+
+  /**
+   * @param {Item} item A list or a sorted set.
+   * @param {{start: number, limit: number, reverse: boolean}} range Lists ignore `reverse`.
+   * @param {AbortSignal} signal
+   * @returns {Promise<Bytes[]>} The elements, or each member followed by its score.
+   */
+  async elementRange({ key, type }, { start, limit, reverse }, signal) {
+    const query = `${this.#query}&key=${percentEncode(key)}&start=${start}&limit=${limit}`;
+    const path =
+      type === "list" ? `list/elements${query}` : `zset/members${query}&reverse=${reverse}`;
+    return (await parse(await request(path, { signal }))).map(decodeCell);
+  }
+
+  /**
+   * @param {Item} item A hash or a set.
+   * @param {string} cursor
+   * @param {number} limit
+   * @param {AbortSignal} signal
+   * @returns {Promise<[cursor: string, cells: Bytes[]]>} As `HSCAN` or `SSCAN` replies.
+   */
+  async elementScan({ key, type }, cursor, limit, signal) {
+    let path = `${type === "hash" ? "hash/fields" : "set/members"}${this.#query}`;
+    path += `&key=${percentEncode(key)}&cursor=${percentEncode(cursor)}&limit=${limit}`;
+    return decodeReply(await parse(await request(path, { signal })));
   }
 
   /**
@@ -435,13 +465,16 @@ export class Database {
   }
 
   /**
-   * A page can be short or empty without being the last.
-   * @param {{prefix: Bytes, after?: Bytes, limit: number}} range
+   * A page can be short or empty without being the last. Its items are not in the order of their
+   * keys, so a listing can continue only after `next`.
+   * @param {{prefix: Bytes, after?: Bytes, limit: number, scope?: "contended" | "all"}} range
+   *   `contended` selects the locks with waiters, and `all` adds every short string with a TTL.
    * @param {AbortSignal} [signal]
    * @returns {Promise<{items: Lock[], next: Bytes | null}>}
    */
-  async locks({ prefix, after, limit }, signal) {
+  async locks({ prefix, after, limit, scope }, signal) {
     let path = `locks${this.#query}&limit=${limit}&prefix=${percentEncode(prefix)}`;
+    if (scope) path += `&${scope}=true`;
     if (after !== undefined) path += `&after=${percentEncode(after)}`;
     const page = await parse(await request(path, { signal }));
     return { items: page.items.map(decodeLock), next: bytesField(page, "next") };
@@ -449,7 +482,7 @@ export class Database {
 
   /**
    * @param {Bytes} key
-   * @returns {Promise<Lock | null>} Null if the key cannot be a lock.
+   * @returns {Promise<Lock | null>} Null if the key is not a lock.
    */
   async lock(key) {
     if (!isAddressable(key)) {
@@ -464,9 +497,13 @@ export class Database {
     }
   }
 
-  /** @param {Lock} lock */
-  async breakLock({ key, token }) {
-    await request(`${this.#path(key, "locks")}&token=${token}`, { method: "DELETE" });
+  /**
+   * @param {Lock} lock
+   * @param {boolean} all Whether any short string with a TTL counts as a lock.
+   */
+  async breakLock({ key, token }, all) {
+    const path = `${this.#path(key, "locks")}${all ? "&all=true" : ""}&token=${token}`;
+    await request(path, { method: "DELETE" });
   }
 
   /**

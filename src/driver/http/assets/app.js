@@ -15,6 +15,7 @@ import {
 import { startCharts } from "./charts.js";
 import { otherAddresses, startCluster } from "./cluster.js";
 import { byId, setText } from "./dom.js";
+import { editor } from "./editor.js";
 import { startKeys } from "./keys.js";
 import { startLoad } from "./load.js";
 import { startLocks } from "./locks.js";
@@ -72,6 +73,7 @@ async function logOutOf(helper, address) {
 }
 
 async function logOut() {
+  if (!editor.askToClose()) return;
   endLogins();
   show("logout");
   const addresses = otherAddresses ?? [];
@@ -86,7 +88,8 @@ async function logOut() {
   reload(missed.length ? `Could not log out of ${missed.join(", ")}. ${advice}` : "");
 }
 
-session.addEventListener("logout", () => reload(""));
+// A reload would discard the draft.
+session.addEventListener("logout", () => (editor.hasDraft ? show("login") : reload("")));
 
 session.addEventListener("unauthorized", () => {
   setText("login-error", hasCredentials() ? "Wrong user or password." : "");

@@ -3,8 +3,13 @@
 // Each table comes from an ordinary command, which needs the viewer's permission and may wait
 // during a pause. A browser opens only six connections to a host, so the tables send one request
 // at a time and leave the other connections to the rest of the page.
+//
+// The node reports running totals for clients and scripts, which say nothing about the load now.
+// Those tables rank by the growth between two recent readings. They are empty until they have two,
+// as after the page has loaded or its tab was hidden.
 
-import { ApiError, commandCount, poll, slowLog, textLines } from "./api.js";
+import { ApiError, commandCount, poll, sleep, slowLog, textLines } from "./api.js";
+import { label } from "./describe.js";
 import {
   byId,
   formatBytes,
@@ -15,18 +20,21 @@ import {
   render,
   setText,
 } from "./dom.js";
-import { label } from "./keys.js";
 
 /**
  * @typedef {object} Table
  * @property {string} id
  * @property {string} permission
  * @property {string} emptyNote
- * @property {(signal: AbortSignal) => Promise<Node[]>} readRows
+ * @property {(signal: AbortSignal) => Promise<Node[] | null>} readRows Null asks for a second
+ *   reading.
  */
 
 /** `CLIENT LIST` occupies the node's event loop in proportion to the number of clients. */
 const POLL_MS = 10_000;
+const SECOND_READING_MS = 1500;
+/** A reading that is older than this is not used for rates. */
+const STALE_MS = 3 * POLL_MS;
 const OVERDUE_MS = 3000;
 const TOP_ROWS = 10;
 
@@ -38,6 +46,25 @@ const cell = (classes, ...children) => html("td", { class: classes }, ...childre
  * @returns {Record<string, string>}
  */
 const parseFields = (pairs) => Object.fromEntries(pairs.map((pair) => pair.split(/=(.*)/s)));
+
+/** The time between the readings of one table. */
+class Interval {
+  #endMs = -Infinity;
+
+  /**
+   * @template T
+   * @param {() => Promise<T>} read
+   * @returns {Promise<[T, number | null]>} The result, and the seconds since the previous one. They
+   *   are null if there is no recent one.
+   */
+  async measure(read) {
+    const previousMs = this.#endMs;
+    const isRecent = performance.now() - previousMs <= STALE_MS;
+    const result = await read();
+    this.#endMs = performance.now();
+    return [result, isRecent ? Math.max(1, this.#endMs - previousMs) / 1000 : null];
+  }
+}
 
 /** @param {AbortSignal} signal */
 async function slowLogRows(signal) {
@@ -54,7 +81,7 @@ async function slowLogRows(signal) {
 }
 
 /**
- * Ranks clients by their command rate since the previous listing, or else since they connected.
+ * Ranks clients by their command rate since the previous listing.
  *
  * A listing omits the connections that have closed. They share one row, with the commands that the
  * node has counted and no listed client accounts for. The node's count is taken over a period
@@ -64,39 +91,43 @@ function clientReader() {
   /** @type {Map<string, Record<string, string>>} */
   let previous = new Map();
   /** The node's count just after the previous listing. NaN if it is unknown. */
-  let counted = { commands: NaN, timeMs: 0 };
+  let counted = NaN;
   let mayCount = true;
+  const interval = new Interval();
   /** @param {AbortSignal} signal */
   const count = async (signal) => {
     const result = mayCount ? await commandCount(signal).catch(ApiError.from) : NaN;
     // Each retry would count in the ACL log.
     if (result instanceof ApiError) mayCount = result.status !== 403;
-    return { commands: result instanceof ApiError ? NaN : result, timeMs: performance.now() };
+    return result instanceof ApiError ? NaN : result;
   };
   /** @param {Record<string, string>} client An ID alone may recur after a restart. */
   const identity = ({ id, addr }) => `${id} ${addr}`;
-  /** @param {Record<string, string>} client */
-  const withRates = (client) => {
+  /**
+   * @param {Record<string, string>} client
+   * @param {number} seconds
+   */
+  const withRates = (client, seconds) => {
     const before = previous.get(identity(client));
     /** @param {string} field */
     const growth = (field) => Number(client[field]) - Number(before?.[field] ?? 0);
-    const seconds = Math.max(1, growth("age"));
     const bytes = (growth("tot-net-in") + growth("tot-net-out")) / seconds;
     return { client, sent: growth("tot-cmds"), commands: growth("tot-cmds") / seconds, bytes };
   };
   return async (/** @type {AbortSignal} */ signal) => {
     const before = await count(signal);
-    const lines = await textLines("clients", signal);
+    const [lines, seconds] = await interval.measure(() => textLines("clients", signal));
     const clients = lines.map((line) => parseFields(line.split(" ")));
-    const ranked = clients.map(withRates);
+    const ranked = seconds === null ? [] : clients.map((client) => withRates(client, seconds));
     ranked.sort((a, b) => b.commands - a.commands || b.bytes - a.bytes);
     previous = new Map(clients.map((client) => [identity(client), client]));
     // The node has counted a blocked command, but its client's total does not include it yet.
     const blocked = clients.filter(({ flags }) => flags.includes("b")).length;
     const listed = ranked.reduce((sum, { sent }) => sum + sent, blocked);
-    const seconds = Math.max(1, (before.timeMs - counted.timeMs) / 1000);
-    const closedRate = (before.commands - counted.commands - listed) / seconds;
+    const unlisted = before - counted - listed;
     counted = await count(signal);
+    if (seconds === null) return null;
+    const closedRate = unlisted / seconds;
     const rows = ranked.slice(0, TOP_ROWS).map(clientRow);
     const rank = ranked.filter(({ commands }) => commands >= closedRate).length;
     if (closedRate > 0) rows.splice(rank, 0, closedRow(closedRate));
@@ -129,27 +160,54 @@ function closedRow(commands) {
   );
 }
 
-/** @param {AbortSignal} signal */
-async function scriptRows(signal) {
-  const scripts = (await textLines("scripts", signal)).flatMap((line) => {
-    const match = line.match(/^scriptstat_(.+):(.+)$/);
-    if (!match) return [];
-    const { calls, usec } = parseFields(match[2].split(","));
-    return { name: match[1], calls: Number(calls), micros: Number(usec) };
-  });
-  scripts.sort((a, b) => b.micros - a.micros);
-  return scripts.slice(0, TOP_ROWS).map(scriptRow);
+/**
+ * @typedef {object} Script The totals of a script or function, or their growth.
+ * @property {string} name
+ * @property {number} calls
+ * @property {number} micros
+ */
+
+/** Ranks scripts by the time that they have used since the previous listing. */
+function scriptReader() {
+  /** @type {Map<string, Script>} */
+  let previous = new Map();
+  const interval = new Interval();
+  /** @param {Script} total */
+  const growth = (total) => {
+    const { name, calls, micros } = total;
+    const before = previous.get(name);
+    // A total starts again after a restart, and when the node has forgotten the script.
+    if (!before || calls < before.calls || micros < before.micros) return total;
+    return { name, calls: calls - before.calls, micros: micros - before.micros };
+  };
+  return async (/** @type {AbortSignal} */ signal) => {
+    const [lines, seconds] = await interval.measure(() => textLines("scripts", signal));
+    const totals = lines.flatMap((line) => {
+      const match = line.match(/^scriptstat_(.+):(.+)$/);
+      if (!match) return [];
+      const { calls, usec } = parseFields(match[2].split(","));
+      return { name: match[1], calls: Number(calls), micros: Number(usec) };
+    });
+    const ranked = totals.sort((a, b) => b.micros - a.micros).map(growth);
+    ranked.sort((a, b) => b.micros - a.micros || b.calls - a.calls);
+    previous = new Map(totals.map((total) => [total.name, total]));
+    if (seconds === null) return null;
+    return ranked.slice(0, TOP_ROWS).map((script) => scriptRow(script, seconds));
+  };
 }
 
-/** @param {{name: string, calls: number, micros: number}} script */
-function scriptRow({ name, calls, micros }) {
+/**
+ * @param {Script} growth
+ * @param {number} seconds
+ */
+function scriptRow({ name, calls, micros }, seconds) {
   return html(
     "tr",
     {},
     cell("code", name),
-    cell("number", calls.toLocaleString()),
-    cell("number", formatMicros(micros)),
-    cell("number optional", formatMicros(micros / (calls || 1))),
+    cell("number", `${formatCompact(calls / seconds)}/s`),
+    cell("number", `${formatMicros(micros / seconds)}/s`),
+    cell("number optional", calls ? formatMicros(micros / calls) : "–"),
   );
 }
 
@@ -179,21 +237,28 @@ export function startLoad(signal) {
       id: "scripts",
       permission: "+info",
       emptyNote: "This node has recorded no script. Scripts that may write run on the leader.",
-      readRows: scriptRows,
+      readRows: scriptReader(),
     },
   ]);
   /** @param {Table[]} waiting */
   const showOverdue = (waiting) => {
     for (const { id } of waiting) setText(`${id}-note`, "Waiting for this node to respond…");
   };
-  const refresh = async () => {
-    const due = [...tables];
+  /**
+   * @param {Table[]} due
+   * @returns {Promise<Table[]>} Those that need a second reading.
+   */
+  const read = async (due) => {
+    const unfinished = [];
     for (const [index, table] of due.entries()) {
       const timer = setTimeout(showOverdue, OVERDUE_MS, due.slice(index));
       const result = await table.readRows(signal).catch(ApiError.from);
       clearTimeout(timer);
-      if (signal.aborted) return;
-      if (Array.isArray(result)) {
+      if (signal.aborted) return [];
+      if (result === null) {
+        unfinished.push(table);
+        show(table, [], "Measuring…");
+      } else if (Array.isArray(result)) {
         show(table, result, result.length ? "" : table.emptyNote);
       } else if (result.status === 403) {
         // Each retry would count in the ACL log.
@@ -203,7 +268,16 @@ export function startLoad(signal) {
         setText(`${table.id}-note`, `This table is out of date. ${result.message}`);
       }
     }
+    return unfinished;
   };
-  for (const table of tables) show(table, [], "Loading…");
+  const refresh = async () => {
+    const unfinished = await read([...tables]);
+    if (!unfinished.length) return;
+    await sleep(SECOND_READING_MS);
+    await read(unfinished);
+  };
+  const clear = () => tables.forEach((table) => show(table, [], "Loading…"));
+  signal.addEventListener("abort", clear);
+  clear();
   poll(signal, POLL_MS, refresh, () => {});
 }

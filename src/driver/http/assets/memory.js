@@ -1,15 +1,16 @@
 // Memory by database and prefix. A paced scan lists every key, and the browser adds up the sizes.
 //
-// A listing has the exact size of a string, but only the element count of a collection. Neither a
-// collection's name nor its count predicts its size, so the scan reads the first elements of every
-// collection and extrapolates from them. Every figure that includes a collection is marked.
+// The sizes are the server's own. It estimates that of a large collection from a sample, so every
+// figure that includes a collection is marked. The sum is compared with the server's total, which
+// shows how much the keys leave unexplained.
 
-import { ApiError, DATABASES, Database, escapeBytes, pacer, unescapeBytes } from "./api.js";
+import { ApiError, DATABASES, Database, escapeBytes, pacer, report } from "./api.js";
+import { label } from "./describe.js";
 import { byId, formatBytes, formatCount, html, render, setText } from "./dom.js";
-import { label, showKeys } from "./keys.js";
+import { showKeys } from "./keys.js";
+import { START, Search } from "./search.js";
 
 /** @typedef {import("./api.js").Bytes} Bytes */
-/** @typedef {import("./api.js").Item} Item */
 
 /**
  * @typedef {object} Group The keys with one prefix, or a single key.
@@ -21,28 +22,12 @@ import { label, showKeys } from "./keys.js";
  * @property {Group[]} children Only the largest, so they need not add up to the group.
  */
 
-/** The overheads that `MEMORY USAGE` counts per key, per TTL and per stream. */
-const RECORD_BYTES = 42;
-const DEADLINE_BYTES = 48;
-const STREAM_BYTES = 43;
-/** @type {Record<string, (row: Bytes[]) => number>} Approximates what `MEMORY USAGE` counts. */
-const ELEMENT_BYTES = {
-  hash: ([field, value]) => 6 + field.length + value.length,
-  list: ([value]) => 2 + value.length,
-  set: ([member]) => 6 + member.length,
-  zset: ([member]) => 25 + 2 * member.length,
-  stream: ([, ...pairs]) => pairs.reduce((sum, bytes) => sum + 1 + bytes.length, 21),
-};
-
 const SEPARATORS = ":/.-_|";
 const MAX_DEPTH = 12;
 const SHOWN_CHILDREN = 10;
 /** A group with less than this share of the bytes drops its children, which bounds the tree. */
 const DETAIL_SHARE = 1e-5;
 const DRAW_MS = 250;
-
-/** A listing with values may include strings up to this size, to reach more collections at once. */
-const PASSED_STRING_BYTES = 16 * 1024;
 
 /** Totals per prefix. Keys must arrive in order: a prefix is complete once they leave it. */
 class PrefixTree {
@@ -120,13 +105,12 @@ function longestPrefix(group) {
 /** The measurement of one database. */
 class Scan {
   #database;
+  #search;
   #tree;
   #paced;
   #signal;
   /** @type {Bytes | undefined} */
   lastKey;
-  /** How many collections have more elements than were read. */
-  extrapolated = 0;
   /** @type {Set<Bytes>} The prefixes whose rows the user has expanded. */
   expanded = new Set();
   /** @type {boolean | undefined} Undefined until the user expands or collapses the database. */
@@ -134,79 +118,33 @@ class Scan {
 
   /**
    * @param {number} index
-   * @param {Bytes} prefix
+   * @param {Search} search
    * @param {AbortSignal} signal
    */
-  constructor(index, prefix, signal) {
+  constructor(index, search, signal) {
     this.index = index;
     this.#database = new Database(index);
     this.#signal = signal;
     this.#paced = pacer(signal);
-    this.#tree = new PrefixTree(prefix);
+    this.#search = search;
+    this.#tree = new PrefixTree(search.prefix);
     this.root = this.#tree.root;
   }
 
   async run() {
-    /** @type {Bytes | null | undefined} */
-    let after;
-    while (after !== null) {
-      const { items, next } = await this.#list({ after });
-      for (let at = 0; at < items.length;) {
-        if (items[at].type === "string") {
-          this.#add(items[at++]);
-          continue;
-        }
-        const run = collectionRun(items, at);
-        await this.#addWithElements(run);
-        at += run.length;
+    /** @param {{prefix: Bytes, after?: Bytes}} range */
+    const list = (range) =>
+      this.#paced(() => this.#database.list({ ...range, details: true }, this.#signal));
+    for (let cursor = START; ;) {
+      const { page, matches, next } = await this.#search.read(cursor, list);
+      for (const { key, memoryBytes, type } of matches) {
+        this.#tree.add(key, memoryBytes, type !== "string");
       }
-      after = next;
-    }
-  }
-
-  /**
-   * Lists the keys again with their values, from the last added key to the end of `run`.
-   * @param {Item[]} run
-   */
-  async #addWithElements(run) {
-    const end = run[run.length - 1].key;
-    let after = this.lastKey;
-    while (after === undefined || after < end) {
-      const limit = run.filter(({ key }) => after === undefined || key > after).length;
-      const { items, next } = await this.#list({ after, limit, keysOnly: false });
-      for (const item of items) if (item.key <= end) this.#add(item);
+      this.lastKey = page.items.at(-1)?.key ?? this.lastKey;
       if (next === null) return;
-      after = next;
+      cursor = next;
     }
   }
-
-  /** @param {{after?: Bytes, limit?: number, keysOnly?: boolean}} range */
-  #list(range) {
-    const prefix = this.root.name;
-    return this.#paced(() => this.#database.list({ prefix, ...range }, this.#signal));
-  }
-
-  /** @param {Item} item */
-  #add(item) {
-    const isCollection = item.type !== "string";
-    this.#tree.add(item.key, keyBytes(item) + valueBytes(item), isCollection);
-    if (isCollection && item.elements.length < item.size) this.extrapolated++;
-    this.lastKey = item.key;
-  }
-}
-
-/**
- * The items from the collection at `start` to the last collection before the next large string.
- * @param {Item[]} items
- * @param {number} start
- */
-function collectionRun(items, start) {
-  let end = start;
-  for (let at = start; at < items.length; at++) {
-    if (items[at].type !== "string") end = at;
-    else if (items[at].size > PASSED_STRING_BYTES) break;
-  }
-  return items.slice(start, end + 1);
 }
 
 class MemoryView {
@@ -218,6 +156,8 @@ class MemoryView {
   #scans = [];
   /** @type {({scan: Scan, group: Group} | null)[]} What each row shows. */
   #rows = [];
+  /** What the server counts beyond the keys, once all of them are measured. */
+  #unaccountedBytes = 0;
 
   constructor() {
     for (let index = 0; index < DATABASES; index++) {
@@ -246,6 +186,7 @@ class MemoryView {
     this.#scanning?.abort();
     this.#scanning = null;
     this.#scans = [];
+    this.#unaccountedBytes = 0;
     setText("memory-status", "Lists every key in small batches, so the node keeps serving.");
     setText("memory-error", "");
     this.#draw();
@@ -255,15 +196,15 @@ class MemoryView {
     this.reset();
     const scanning = (this.#scanning = new AbortController());
     const { signal } = scanning;
-    // People write a prefix as `user:*`, and the table does too.
-    const prefix = unescapeBytes(this.#prefix.value.replace(/\*$/, ""));
+    const search = new Search(this.#prefix.value);
     const selected = this.#selector.value;
+    const isEverything = selected === "all" && /^\**$/.test(this.#prefix.value);
     const indexes = selected === "all" ? [...Array(DATABASES).keys()] : [Number(selected)];
-    const scans = (this.#scans = indexes.map((index) => new Scan(index, prefix, signal)));
+    const scans = (this.#scans = indexes.map((index) => new Scan(index, search, signal)));
     /** @param {string} outcome */
-    const show = (outcome) => {
+    const show = (outcome, comparison = "") => {
       if (this.#scans !== scans) return;
-      setText("memory-status", `${outcome} ${summary(scans)}`);
+      setText("memory-status", `${outcome} ${summary(scans)} ${comparison}`);
       this.#draw();
     };
     show("Measuring…");
@@ -281,13 +222,24 @@ class MemoryView {
       break;
     }
     const omitted = new Intl.ListFormat("en").format(missing);
+    const stats = await report("stats", signal).catch(ApiError.from);
     clearInterval(timer);
-    if (this.#scanning === scanning) this.#scanning = null;
-    show(omitted ? `Incomplete, without ${omitted}:` : "Complete:");
+    if (this.#scanning !== scanning) return;
+    this.#scanning = null;
+    const outcome = omitted ? `Incomplete, without ${omitted}:` : "Complete:";
+    if (stats instanceof ApiError) {
+      show(outcome, signal.aborted ? "" : `The server's total is unknown. ${stats.message}`);
+      return;
+    }
+    const [isWhole, totalBytes] = [isEverything && !omitted, stats.memory_used_bytes];
+    const restBytes = totalBytes - totalOf(scans).bytes;
+    if (isWhole) this.#unaccountedBytes = Math.max(0, restBytes);
+    show(outcome, compare(totalBytes, restBytes, isWhole));
   }
 
   #draw() {
     const total = totalOf(this.#scans);
+    total.bytes += this.#unaccountedBytes;
     /** @type {Node[]} */
     const rows = [];
     this.#rows = [];
@@ -317,23 +269,16 @@ class MemoryView {
       rows.push(groupRow(scan.root, total, 0, name, text));
       if (isExpanded) addChildren(scan, scan.root, 1);
     }
+    if (this.#unaccountedBytes) {
+      const rest = { ...newGroup("", false), bytes: this.#unaccountedBytes };
+      const name = html("span", { class: "muted" }, "Not accounted for");
+      this.#rows.push(null);
+      rows.push(groupRow(rest, total, 0, name, null));
+    }
     render(byId("memory"), rows);
     byId("memory-table").hidden = rows.length === 0;
     byId("memory-stop").hidden = this.#scanning === null;
   }
-}
-
-/** @param {Item} item */
-function keyBytes({ key, type, expiresAtMs }) {
-  const deadlineBytes = expiresAtMs === null ? 0 : DEADLINE_BYTES + key.length;
-  return RECORD_BYTES + key.length + deadlineBytes + (type === "stream" ? STREAM_BYTES : 0);
-}
-
-/** @param {Item} item */
-function valueBytes({ type, size, elements }) {
-  if (type === "string") return size;
-  const readBytes = elements.reduce((sum, row) => sum + ELEMENT_BYTES[type](row), 0);
-  return Math.round((readBytes * size) / (elements.length || 1));
 }
 
 /** @param {Group} group */
@@ -353,11 +298,22 @@ function totalOf(scans) {
 /** @param {Scan[]} scans */
 function summary(scans) {
   const root = totalOf(scans);
-  const extrapolated = scans.reduce((sum, scan) => sum + scan.extrapolated, 0);
-  const total = `${formatUsage(root)} in ${formatCount(root.keys, "key")}.`;
-  if (!extrapolated) return total;
-  const collections = formatCount(extrapolated, "collection");
-  return `${total} For ${collections}, the size is extrapolated from the first elements.`;
+  return `${formatUsage(root)} in ${formatCount(root.keys, "key")}.`;
+}
+
+/**
+ * @param {number} totalBytes The server's total.
+ * @param {number} restBytes What is left of it after the measured keys.
+ * @param {boolean} isWhole Whether every key was measured.
+ */
+function compare(totalBytes, restBytes, isWhole) {
+  const [total, rest] = [formatBytes(totalBytes), formatBytes(Math.abs(restBytes))];
+  const errors = "errors in estimates, and changes during the scan";
+  if (restBytes === 0) return "That is the server's total.";
+  if (restBytes < 0) return `The server counts only ${total}: ${rest} is due to ${errors}.`;
+  if (!isWhole) return `Of the server's ${total}, ${rest} is outside these keys.`;
+  const causes = `leases, replies kept for retries, ${errors}`;
+  return `Of the server's ${total}, ${rest} is not accounted for: ${causes}.`;
 }
 
 /**
@@ -385,7 +341,7 @@ function groupRow(group, total, depth, name, linkName) {
     "tr",
     {},
     html("td", {}, html("div", { class: "prefix" }, ...indents, name)),
-    html("td", { class: "number" }, group.keys.toLocaleString()),
+    html("td", { class: "number" }, group.keys ? group.keys.toLocaleString() : "–"),
     html("td", { class: "number" }, formatUsage(group)),
     html("td", { class: "number optional" }, `${(100 * share).toFixed(1)}%`),
     html("td", { class: "optional" }, html("progress", { value: share, "aria-hidden": "true" })),
