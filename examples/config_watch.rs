@@ -1,11 +1,11 @@
 //! A local copy of the keys under a prefix, kept current across node failures.
 //!
 //! Load: `KRANGE prefix end VALUES` returns the keys and the revision at which they were read.
-//! Follow: `KWATCH prefix FROM revision` streams every later change in order. If the node is lost,
-//! `KWATCH prefix FROM last` resumes on another one.
+//! Follow: `KWATCH prefix FROM revision COMMITS` streams every later change in order, and marks where
+//! each command or transaction ends. If the node is lost, the watch resumes on another one.
 //!
-//! Guarantees: each change is delivered once and in order, even across node failures, so the copy
-//! passes through the same states as the keys.
+//! Guarantees: each change is delivered once and in order, even across node failures. The copy
+//! applies whole transactions, so it passes through the same states as the keys.
 //!
 //! Limits: the copy lags by the network delay; read the keys directly for the latest values. The
 //! history is bounded. After a long disconnection the reply is COMPACTED and the keys are reloaded,
@@ -32,6 +32,8 @@ pub struct Config {
     prefix: String,
     /// The watch connection, or `None` if it must be opened.
     watch: Option<Connection>,
+    /// The messages since the last commit.
+    pending: Vec<Vec<Value>>,
     /// `entries` includes every change up to this revision.
     pub revision: u64,
     /// The keys and their values.
@@ -42,7 +44,8 @@ impl Config {
     /// Reads all keys with this prefix, which must not be empty.
     pub fn read(cluster: Cluster, prefix: &str) -> RedisResult<Config> {
         let (prefix, entries) = (prefix.to_owned(), BTreeMap::new());
-        let mut config = Config { cluster, prefix, watch: None, revision: 0, entries };
+        let pending = Vec::new();
+        let mut config = Config { cluster, prefix, watch: None, pending, revision: 0, entries };
         config.reload()?;
         Ok(config)
     }
@@ -77,7 +80,7 @@ impl Config {
         };
         match watch.recv_response() {
             Ok(message) => {
-                if self.apply(message)? {
+                if self.receive(message)? {
                     self.watch = Some(watch);
                     Ok(())
                 } else {
@@ -97,22 +100,38 @@ impl Config {
         let mut connection = self.cluster.connect()?;
         connection.set_read_timeout(Some(SILENCE_TIMEOUT))?;
         let mut watch = cmd("KWATCH");
-        watch.arg(&self.prefix).arg("FROM").arg(self.revision);
+        watch.arg(&self.prefix).arg("FROM").arg(self.revision).arg("COMMITS");
+        self.pending.clear();
         let _: u64 = watch.query(&mut connection)?;
         Ok(connection)
     }
 
-    /// Applies one message. Returns false if changes were compacted before they were delivered.
-    fn apply(&mut self, message: Value) -> RedisResult<bool> {
+    /// Handles one message. Returns false if changes were compacted before they were delivered.
+    fn receive(&mut self, message: Value) -> RedisResult<bool> {
         let Value::Array(fields) = message else {
             return Err((ErrorKind::UnexpectedReturnType, "a change is an array").into());
         };
         let field = |index: usize| fields.get(index).cloned().unwrap_or(Value::Nil);
+        match String::from_redis_value(field(2))?.as_str() {
+            "compacted" => return Ok(false),
+            "commit" | "progress" if self.pending.is_empty() => {}
+            "commit" => {
+                std::mem::take(&mut self.pending).iter().try_for_each(|it| self.apply(it))?
+            }
+            _ => {
+                self.pending.push(fields);
+                return Ok(true);
+            }
+        }
+        self.revision = u64::from_redis_value(field(3))?;
+        Ok(true)
+    }
+
+    fn apply(&mut self, fields: &[Value]) -> RedisResult<()> {
+        let field = |index: usize| fields.get(index).cloned().unwrap_or(Value::Nil);
         let event = String::from_redis_value(field(2))?;
-        let revision = u64::from_redis_value(field(3))?;
         let key = Option::<String>::from_redis_value(field(4))?.unwrap_or_default();
         match event.as_str() {
-            "compacted" => return Ok(false),
             "set" => {
                 self.entries.insert(key, String::from_redis_value(field(5))?);
             }
@@ -124,11 +143,10 @@ impl Config {
                 self.entries.remove(&key);
             }
             "clear" => self.entries.clear(),
-            // `expire` and `persist` change only deadlines, and `progress` changes nothing.
+            // `expire` and `persist` change only deadlines.
             _ => {}
         }
-        self.revision = revision;
-        Ok(true)
+        Ok(())
     }
 }
 

@@ -72,7 +72,8 @@ function prefixEnd(prefix) {
 
 /**
  * Copies the keys from `prefix` to `end`. Each entry has its revision, because a later page or a
- * second read of a key can already contain changes that KREAD has yet to deliver.
+ * second read of a key can already contain changes that KREAD has yet to deliver. Changes apply only
+ * up to a commit, so that no part of a transaction is published without the rest.
  * @param {Client} client
  * @param {string} prefix
  * @param {Buffer} end Exclusive, or empty for no limit.
@@ -92,9 +93,11 @@ async function follow(client, prefix, end, opening) {
   const nameOf = (key) => key.toString("utf8", Buffer.byteLength(prefix));
   /** @type {(key: Buffer) => Buffer} */
   const after = (key) => Buffer.concat([key, Buffer.of(0)]);
-  /** The revision up to which all changes are applied, or null if the range must be read. */
+  /** The revision up to which all changes have arrived, or null if the range must be read. */
   let position = /** @type {number | null} */ (null);
-  /** The entries are a consistent state once the position has reached this revision. */
+  /** The changes that no commit has followed yet. @type {any[][]} */
+  let held = [];
+  /** The entries are a state of the store at any commit from this revision on. */
   let consistentAt = 0;
   /** The cluster whose revisions these are. */
   let lineage = /** @type {string | null} */ (null);
@@ -155,24 +158,29 @@ async function follow(client, prefix, end, opening) {
   /** Waits for the next changes, and returns the names of the items that they changed.
    * @param {AbortSignal} [signal] */
   async function advance(signal) {
-    do {
+    for (let isFirst = true, committed = -1; committed < consistentAt; isFirst = false) {
       // The first KREAD precedes the first result, so a user who may not run it gets an error.
       // Neither it nor the one after a failure waits, so that `error` ends soon.
-      const block = position !== null && position >= consistentAt && !connection.failure ? ["BLOCK", BLOCK_MS] : [];
+      const block = isFirst && position !== null && held.length === 0 && !connection.failure ? ["BLOCK", BLOCK_MS] : [];
       if (position === null) {
         for (const name of items.keys()) touched.add(name);
         entries.clear();
+        held = [];
         lineage = await connection.lineage(signal);
         position = await read(Buffer.from(prefix), end, signal);
       }
-      const [next, changes] = await connection.call(["KREAD", prefix, position, ...block], signal, timeLimit);
-      for (const change of changes) await apply(change, signal);
+      /** @type {[unknown, any[][]]} */
+      const [next, changes] = await connection.call(["KREAD", prefix, position, "COMMITS", ...block], signal, timeLimit);
+      const whole = changes.findLastIndex(([kind]) => String(kind) === "commit") + 1;
+      if (whole > 0) for (const change of held.concat(changes.slice(0, whole))) await apply(change, signal);
       if ((await connection.lineage(signal)) !== lineage) {
         position = null;
         throw new Error("another cluster answers at this address");
       }
       position = Number(next);
-    } while (position < consistentAt);
+      held = whole > 0 ? changes.slice(whole) : held.concat(changes);
+      committed = whole > 0 ? Number(changes[whole - 1][1]) : -1;
+    }
     const changed = [...touched].filter((name) => {
       const [old, value] = [items.get(name), entries.get(name)?.value.toString()];
       if (value === undefined) items.delete(name);

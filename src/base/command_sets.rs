@@ -204,4 +204,8 @@ since! {
     pauses_cluster,
     /// Above the memory limit, only few keys can get their first TTL.
     bounds_new_deadlines,
+    /// The store records which keys `ACQUIRE` has made without a lease.
+    records_locks,
+    /// `KLIST` accepts `DETAILS` in the log too.
+    lists_details,
 }

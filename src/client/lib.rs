@@ -59,7 +59,7 @@ pub use raftkv_proto::reply_decoder::Value;
 pub use typed::Ttl;
 #[doc(hidden)]
 pub use url::Url;
-pub use watch::{Change, Watch};
+pub use watch::{Change, Commit, Commits, Watch};
 
 #[doc(inline)]
 pub use crate::failover::ClientError;

@@ -28,6 +28,34 @@ impl Client {
         prefix: impl AsRef<[u8]>,
         after: Option<u64>,
     ) -> Result<Watch, ClientError> {
+        self.start_watch(prefix.as_ref(), after, false)
+    }
+
+    /// Like [`watch`](Client::watch), but it yields the changes of each command, transaction or script
+    /// together. A copy that applies them so has only states that the store has had.
+    ///
+    /// ```no_run
+    /// let client = raftkv::client::Client::builder().endpoint("localhost").build()?;
+    /// for commit in client.watch_commits("config/", None)? {
+    ///     let commit = commit?;
+    ///     println!("{} changes up to {}", commit.changes.len(), commit.revision);
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn watch_commits(
+        &self,
+        prefix: impl AsRef<[u8]>,
+        after: Option<u64>,
+    ) -> Result<Commits, ClientError> {
+        self.start_watch(prefix.as_ref(), after, true).map(Commits)
+    }
+
+    fn start_watch(
+        &self,
+        prefix: &[u8],
+        after: Option<u64>,
+        shows_commits: bool,
+    ) -> Result<Watch, ClientError> {
         if self.endpoints().is_empty() {
             return Err(ClientError::NoEndpoint);
         }
@@ -36,8 +64,9 @@ impl Client {
             setup: self.setup.clone(),
             endpoints: Endpoints::new(self.endpoints().to_vec(), Backoff::CLIENT),
             connection: None,
-            prefix: prefix.as_ref().to_vec(),
+            prefix: prefix.to_vec(),
             after,
+            shows_commits,
             lineage: None,
             has_failed: false,
         };
@@ -60,6 +89,34 @@ pub struct Change {
     pub value: Option<Vec<u8>>,
 }
 
+/// The changes that one command, transaction or script has made under the prefix.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Commit {
+    /// After these changes, the keys are as they were at this revision. Resume after it.
+    pub revision: u64,
+    /// In order, and never empty.
+    pub changes: Vec<Change>,
+}
+
+/// A [`Watch`] that yields whole commits.
+pub struct Commits(Watch);
+
+impl Iterator for Commits {
+    type Item = Result<Commit, ClientError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let mut changes = Vec::new();
+        loop {
+            match self.0.next()? {
+                Ok(change) if change.event != "commit" => changes.push(change),
+                Ok(_) if changes.is_empty() => {}
+                end => return Some(end.map(|end| Commit { revision: end.revision, changes })),
+            }
+        }
+    }
+}
+
 /// Yields each change once and in order, and moves to another node when one fails. It ends after
 /// an error, such as `COMPACTED`.
 pub struct Watch {
@@ -69,6 +126,7 @@ pub struct Watch {
     connection: Option<Connection>,
     prefix: Vec<u8>,
     after: Option<u64>,
+    shows_commits: bool,
     lineage: Option<Lineage>,
     has_failed: bool,
 }
@@ -131,6 +189,7 @@ impl Watch {
         let mut command = vec![b"KWATCH".to_vec(), self.prefix.clone()];
         command
             .extend(self.after.iter().flat_map(|after| ["FROM".into(), after.to_string().into()]));
+        command.extend(self.shows_commits.then(|| "COMMITS".into()));
         let timeout = self.options.reply_timeout;
         // Only the framed handshake names the history that revisions belong to.
         let framed = self.setup.connector.open(&endpoint, Wire::Frames, timeout);

@@ -236,11 +236,9 @@ pub(super) fn values<'a>(
         }
         names.extend((section == "cluster").then_some("node"));
         let DeValue::Table(table) = content.get_ref().clone() else {
-            // serde reads an array as a struct, so `[[raft]]` needs its own message.
-            let problem = Value(content)
-                .parse::<AnyTable>()
-                .err()
-                .unwrap_or_else(|| format!("is an array, expected a table: write [{section}]"));
+            // The value is not shown, because it may be a secret.
+            let kind = if content.get_ref().is_array() { "an array" } else { "a value" };
+            let problem = format!("is {kind}, expected a table: write [{section}]");
             return Err(ConfigError::at(text, Some(span), &section, &problem));
         };
         for (name, value) in table {
@@ -261,10 +259,6 @@ fn not_one_of(names: &[&str]) -> String {
         _ => format!("is an unknown key, expected one of `{}`", names.join("`, `")),
     }
 }
-
-#[derive(Deserialize)]
-#[serde(expecting = "a table")]
-struct AnyTable {}
 
 /// Checks the syntax of `text` and reads the topology.
 pub(super) fn parse(text: &str) -> Result<File, ConfigError> {

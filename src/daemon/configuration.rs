@@ -25,10 +25,11 @@ impl NodeArguments {
         if let Some(members) = &self.members {
             sources.set("members", members).map_err(anyhow::Error::msg)?;
         }
-        for setting in &self.settings {
+        for (number, setting) in (1..).zip(&self.settings) {
+            // Any part of it may be a secret.
             let (key, value) = setting
                 .split_once('=')
-                .with_context(|| format!("--set {setting}: expected KEY=VALUE"))?;
+                .with_context(|| format!("--set number {number}: expected KEY=VALUE"))?;
             sources.set(key, value).map_err(anyhow::Error::msg)?;
         }
         let file =

@@ -259,6 +259,9 @@ impl StateMachine {
         until: Until,
         audience: &dyn Audience,
     ) -> Option<Reply> {
+        if self.unfinished.is_none() {
+            self.store.commit();
+        }
         let reply =
             match logged::upload_step(command).filter(|_| self.command_set().has_large_values()) {
                 Some(step) => self.upload_slice(step, command, until, audience),

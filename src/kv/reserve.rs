@@ -11,15 +11,11 @@
 
 use raftkv_base::limits;
 use raftkv_base::limits::scaled;
-use raftkv_base::types::ClusterTime;
-use raftkv_commands::{Outcome, Scope, Spec, TABLE, clauses, logged};
+use raftkv_commands::{Scope, Spec, TABLE, clauses, logged};
 use raftkv_proto::args::Args;
 
 use super::dispatch::Need;
-use super::state::store::{Item, Store};
-
-const TOO_MANY_DEADLINES: &str = "OOM the memory limit is exceeded, and a new TTL takes memory too; \
-                                  delete some keys, or wait for others to expire";
+use super::state::store::Store;
 
 /// Whether a `DENYOOM` command may run in `database`, although the store has reached `limit`.
 #[cold]
@@ -44,26 +40,6 @@ pub fn admits(store: &Store, limit: u64, database: u8, spec: &Spec, args: Args<'
         false => store.charged_bytes(),
     };
     bytes <= limits::LOCK_COMMAND_BYTES && (used_bytes as u64) < limit.saturating_add(reserve)
-}
-
-/// A key that was written within so many revisions may be waiting for the second half of that write.
-const RECENT_REVISIONS: u64 = 4096;
-
-/// Fails if a key's first TTL, which takes memory, would use up the reserve for locks. A TTL frees memory
-/// in the end, so a store at its limit accepts some.
-#[inline]
-pub(crate) fn admit_deadline(store: &Store, item: &Item<'_>, deadline: ClusterTime) -> Outcome<()> {
-    let (limit, used_bytes) =
-        (store.memory_limit, store.charged_bytes().saturating_sub(item.value.len()));
-    let is_recent = store.revision().0.saturating_sub(item.revision.0) < RECENT_REVISIONS;
-    let allowance = limits::overshoot(limit) / 8 * if is_recent { 3 } else { 2 };
-    let is_refused = limit > 0
-        && used_bytes as u64 >= limit.saturating_add(allowance)
-        && item.deadline.is_none()
-        && deadline > store.clock()
-        && store.command_set().bounds_new_deadlines()
-        && !store.is_mirror();
-    if is_refused { Err(TOO_MANY_DEADLINES.into()) } else { Ok(()) }
 }
 
 fn need(store: &Store, spec: &Spec, args: Args<'_>) -> Need {

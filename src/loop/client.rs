@@ -416,8 +416,9 @@ impl Client {
                     shared.input_bytes += count as u64;
                     self.received_bytes += count as u64;
                     // A short read has drained the socket (epoll(7)), but a reported end of stream
-                    // must still be read.
-                    self.readable = count == window || self.read_closed || self.stream.has_ended();
+                    // must still be read. For a new connection, no poll has reported one yet.
+                    let may_have_ended = self.read_closed || self.received_bytes == count as u64;
+                    self.readable = count == window || may_have_ended || self.stream.has_ended();
                     match self.phase {
                         Phase::Open if self.skipped.is_none() && self.account.is_paused() => {
                             self.backlog.push(&scratch[..count]);

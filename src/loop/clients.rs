@@ -55,6 +55,8 @@ pub(super) struct Clients {
     pushed: VecDeque<ClientId>,
     /// Dead connections, to be reported to the node.
     gone: Vec<ClientId>,
+    /// Dead connections that keep their slots until the node has routed their writes.
+    kept: Vec<ClientId>,
     /// Connections whose traffic must be reported to the node.
     changed: Vec<ClientId>,
     /// While draining: the clients whose last reply is held back, and when each is closed.
@@ -106,6 +108,7 @@ impl Clients {
             dirty: VecDeque::new(),
             pushed: VecDeque::new(),
             gone: Vec::new(),
+            kept: Vec::new(),
             changed: Vec::new(),
             corked: BTreeMap::new(),
             drained: Vec::new(),
@@ -485,6 +488,15 @@ impl Clients {
             self.has_drained_much |= !is_behind;
         }
         self.settle(id);
+    }
+
+    /// Holds back the removal of the dead connections that `have_write`. Returns those that it has not held
+    /// back before.
+    pub(super) fn keep_gone(&mut self, have_write: impl Fn(ClientId) -> bool) -> &[ClientId] {
+        self.gone.extend(self.kept.extract_if(.., |id| !have_write(*id)));
+        let before = self.kept.len();
+        self.kept.extend(self.gone.extract_if(.., |id| have_write(*id)));
+        &self.kept[before..]
     }
 
     /// Removes and reports the dead connections that have no command in `requests`.

@@ -20,10 +20,11 @@ pub(super) struct MemberNote {
 }
 
 impl MemberNote {
-    /// A node with another cluster name, address or directory is another node, and has another note.
+    /// A node with another cluster name or address is another node, and has another note. One with
+    /// another directory is not, because a new disk may have another path.
     pub(super) fn new(config: &Settings, file: Option<&Path>) -> MemberNote {
         let data_dir = absolute(&config.data_dir).unwrap_or_default();
-        let node = format!("{} {} {}", config.cluster.name, config.own().peer, data_dir.display());
+        let node = format!("{} {}", config.cluster.name, config.own().peer);
         let name = format!(".raftkv-members-{}-{:016x}", config.id, ClusterId::from_name(&node).0);
         let folders = [
             file.and_then(|file| Some(absolute(file).ok()?.parent()?.to_owned())),

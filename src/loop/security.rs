@@ -49,21 +49,16 @@ impl Refusals {
 impl Server {
     /// Keeps the previous certificates if peers accept those, and would refuse the new ones.
     pub(super) fn load_certificates(&mut self, settings: &TlsSettings) -> Result<(), String> {
-        let (loaded_at, tls) = (stamp(settings), NodeTls::load(settings)?);
+        let (loaded_at, loaded) = (stamp(settings), NodeTls::load(settings));
+        let tls = loaded.inspect_err(|problem| {
+            self.report_trust(self.clients.tls.clone(), Some(problem.clone()))
+        })?;
         let problem_of =
             |tls: &Option<Arc<NodeTls>>| tls.as_ref()?.peer_problem(self.node.settings());
         let problem = problem_of(&tls);
         let has_working = self.clients.tls.as_ref().is_some_and(|it| it.trust.is_some())
             && problem_of(&self.clients.tls).is_none();
-        // A restart would load these files, so `status` judges them and not the ones in use.
-        let mut trust = tls.as_ref().and_then(|tls| tls.trust.clone());
-        if let Some(trust) =
-            trust.as_mut().filter(|it| problem.is_some() && !it.lacks_usage && it.accepts(it))
-        {
-            trust.issuers.clear();
-        }
-        let trust = trust.filter(|it| it.trusted.len() <= limits::REPORTED_CAS).map(Box::new);
-        self.handle(Input::Trusted { trust });
+        self.report_trust(tls.clone(), problem.clone());
         match problem {
             Some(problem) if has_working => return Err(problem),
             Some(problem) => log::error!("{problem}"),
@@ -79,6 +74,16 @@ impl Server {
             log::error!("the {which} has expired");
         }
         Ok(())
+    }
+
+    /// A restart would load the present files, so `status` judges them and not the ones in use.
+    fn report_trust(&mut self, tls: Option<Arc<NodeTls>>, problem: Option<String>) {
+        let trust = tls.and_then(|tls| tls.trust.clone()).map(|mut trust| {
+            trust.problem = problem.filter(|_| !trust.lacks_usage && trust.accepts(&trust));
+            Box::new(trust)
+        });
+        let trust = trust.filter(|it| it.trusted.len() <= limits::REPORTED_CAS);
+        self.handle(Input::Trusted { trust });
     }
 
     /// Picks up renewed files. It keeps trying those that it has refused, which may become valid.

@@ -167,6 +167,17 @@ impl Server {
         (Some(next.since(now)), now)
     }
 
+    /// To the node, a dead connection is only half closed until its writes are routed.
+    fn remove_gone(&mut self) {
+        let Server { clients, node, requests, effects, now, .. } = self;
+        for &client in clients.keep_gone(|id| node.has_unrouted_write(id)) {
+            node.handle(*now, Input::HalfClosed { client }, effects);
+        }
+        clients.remove_gone(requests, |client| {
+            node.handle(*now, Input::ClientGone { client }, effects)
+        });
+    }
+
     /// Whether to read from clients. Connections being closed at shutdown are always read, because
     /// their input is only discarded.
     fn reads_clients(&self) -> bool {
@@ -700,7 +711,7 @@ impl Steps for Server {
     /// is reported after its commands, so that the node never sees one from a client it has removed.
     /// `EndOfTurn` then makes the node emit its remaining effects.
     fn hand_over_requests(&mut self) {
-        let Server { clients, node, requests, effects, now, .. } = self;
+        let Server { clients, node, effects, now, .. } = self;
         let mut handle = |input| node.handle(*now, input, effects);
         clients
             .take_half_closed()
@@ -710,12 +721,16 @@ impl Steps for Server {
         clients.report_shortages(|limit, client| handle(Input::Shortage { client, limit }));
         clients.report_behind(|client, is_behind| handle(Input::Behind { client, is_behind }));
         // A library's resend can arrive in the same turn as the reset of its old connection.
-        clients.remove_gone(requests, |client| handle(Input::ClientGone { client }));
-        if !requests.is_empty() {
-            handle(Input::Requests { batch: std::mem::take(requests) });
+        self.remove_gone();
+        if !self.requests.is_empty() {
+            let batch = std::mem::take(&mut self.requests);
+            self.handle(Input::Requests { batch });
         }
-        clients.report_drained(|client, bytes| handle(Input::Drained { client, bytes }));
-        clients.remove_gone(requests, |client| handle(Input::ClientGone { client }));
+        let Server { clients, node, effects, now, .. } = self;
+        clients.report_drained(|client, bytes| {
+            node.handle(*now, Input::Drained { client, bytes }, effects)
+        });
+        self.remove_gone();
         self.handle(Input::EndOfTurn);
     }
 

@@ -4,7 +4,7 @@
 //! own clients had sent it.
 
 use bytes::Bytes;
-use raftkv_base::types::{Boot, ServerId};
+use raftkv_base::types::{Boot, Lineage, ServerId};
 
 use crate::args::Args;
 
@@ -80,6 +80,11 @@ pub enum AdminRequest {
         /// Its length, or `None` to end it.
         ms: Option<u64>,
     },
+    /// `RAFT FENCE` during a pause, in which the leader appends no batch.
+    Fence {
+        /// The cluster that has replaced this one.
+        successor: Lineage,
+    },
 }
 
 impl AdminRequest {
@@ -91,7 +96,8 @@ impl AdminRequest {
             Self::Remove { .. }
             | Self::Promote { .. }
             | Self::Transfer { .. }
-            | Self::Pause { .. } => None,
+            | Self::Pause { .. }
+            | Self::Fence { .. } => None,
         }
     }
 }

@@ -13,6 +13,9 @@ pub struct Trust {
     pub issuers: Vec<u32>,
     /// Whether the certificate breaks [`Trust::USAGE_RULE`].
     pub lacks_usage: bool,
+    /// Any other reason why a restart with the present files would not rejoin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
 }
 
 impl Trust {

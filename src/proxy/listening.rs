@@ -9,7 +9,7 @@ use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::types::Revision;
-use raftkv_commands::server::watches::{as_arrays, push_compacted};
+use raftkv_commands::server::watches::{as_arrays, parse, push_compacted};
 use raftkv_proto::proxy::Cursor;
 use raftkv_proto::reply_decoder::Value;
 
@@ -29,8 +29,16 @@ pub(super) struct Listening {
     names: [BTreeMap<Vec<u8>, Cursor>; 3],
     /// The client has all messages up to here. Shard channels have the second cursor.
     delivered: [Cursor; 2],
-    /// Each watched prefix with its database, and the last revision that the client has got.
-    watches: BTreeMap<Vec<u8>, (u8, Revision)>,
+    /// By prefix.
+    watches: BTreeMap<Vec<u8>, Watch>,
+}
+
+#[derive(Default, Debug)]
+struct Watch {
+    database: u8,
+    /// The last revision that the client has got.
+    last: Revision,
+    shows_commits: bool,
 }
 
 impl Listening {
@@ -66,13 +74,14 @@ impl Listening {
             }
         } else if name == "kwatch" {
             let prefix = operands.get(0).unwrap_or_default().to_vec();
-            let revision = Revision(integer(reply).unwrap_or_default() as u64);
+            let last = Revision(integer(reply).unwrap_or_default() as u64);
+            let shows_commits = parse(request.command.args()).is_ok_and(|it| it.shows_commits);
             // An event does not name its database, so two watches of one prefix are ambiguous.
-            let before = self.watches.insert(prefix, (database, revision));
-            return before.is_none_or(|(other, _)| other == database);
+            let before = self.watches.insert(prefix, Watch { database, last, shows_commits });
+            return before.is_none_or(|other| other.database == database);
         } else if name == "kunwatch" {
             let named: BTreeSet<&[u8]> = operands.iter().collect();
-            self.watches.retain(|prefix, (own, _)| {
+            self.watches.retain(|prefix, Watch { database: own, .. }| {
                 !(operands.is_empty() || *own == database && named.contains(prefix.as_slice()))
             });
         }
@@ -85,7 +94,7 @@ impl Listening {
     }
 
     pub(crate) fn changes_delivered(&mut self, revision: Revision) {
-        self.watches.values_mut().for_each(|(_, last)| *last = revision.max(*last));
+        self.watches.values_mut().for_each(|watch| watch.last = revision.max(watch.last));
     }
 
     /// Records the events of watches among the pushes in `payload`. Returns `false` if the node
@@ -109,7 +118,7 @@ impl Listening {
             match self.watches.get_mut(prefix).filter(|_| label == b"kwatch") {
                 Some(_) if event == b"compacted" && can_move => return false,
                 Some(_) if event == b"compacted" => _ = self.watches.remove(prefix),
-                Some((_, last)) => *last = Revision(*revision as u64).max(*last),
+                Some(Watch { last, .. }) => *last = Revision(*revision as u64).max(*last),
                 None => {}
             }
         }
@@ -123,7 +132,7 @@ impl Listening {
         is_resp3: bool,
         output: &mut Vec<u8>,
     ) {
-        self.watches.retain(|prefix, (_, last)| {
+        self.watches.retain(|prefix, Watch { last, .. }| {
             if *last < floor {
                 let start = output.len();
                 push_compacted(output, prefix, floor);
@@ -138,14 +147,11 @@ impl Listening {
     /// The commands that repeat the watches and subscriptions on a link in `database`.
     pub(crate) fn replay(&self, database: u8, commands: &mut Vec<Command>) {
         let select = |database: u8| Command::new([b"SELECT", database.to_string().as_bytes()]);
-        for (prefix, (own, revision)) in &self.watches {
+        for (prefix, Watch { database: own, last, shows_commits }) in &self.watches {
             commands.extend((*own != database).then(|| select(*own)));
-            commands.push(Command::new([
-                b"KWATCH",
-                &prefix[..],
-                b"FROM",
-                revision.to_string().as_bytes(),
-            ]));
+            let from = last.to_string();
+            let watch = [b"KWATCH", &prefix[..], b"FROM", from.as_bytes()].into_iter();
+            commands.push(Command::new(watch.chain(shows_commits.then_some(&b"COMMITS"[..]))));
             commands.extend((*own != database).then(|| select(database)));
         }
         for (command, names) in SUBSCRIBE.iter().zip(&self.names) {
@@ -194,9 +200,8 @@ mod tests {
     #[test]
     fn only_the_watches_before_the_floor_end() {
         let (mut listening, mut output) = (Listening::default(), Vec::new());
-        listening
-            .watches
-            .extend([(b"a".to_vec(), (0, Revision(99))), (b"b".to_vec(), (0, Revision(100)))]);
+        let at = |revision| Watch { last: Revision(revision), ..Watch::default() };
+        listening.watches.extend([(b"a".to_vec(), at(99)), (b"b".to_vec(), at(100))]);
         listening.end_watches_before(Revision(100), true, &mut output);
         assert_eq!(output, b">4\r\n$6\r\nkwatch\r\n$1\r\na\r\n$9\r\ncompacted\r\n:100\r\n");
         assert!(listening.watches.keys().eq([b"b"]));

@@ -171,6 +171,7 @@ pub(crate) const INVARIANTS: &[&str] = &[
     "one-change",
     "known-commands",
     "watch-lossless",
+    "watch-atomic",
     "reply-matches",
     "script-state",
     "watch-aborts",

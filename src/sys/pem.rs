@@ -26,7 +26,7 @@ const UNSUPPORTED: [(&str, &str, &str); 5] = [
 
 /// All items of this type in a file, which must have one. `what` names the type.
 pub fn read<T: PemObject>(path: &Path, what: &str) -> Result<Vec<T>, String> {
-    let bytes = read_secret(path)?;
+    let bytes = read_secret(path, what)?;
     // A byte order mark remains from a file that was appended, and escaped line breaks from JSON.
     let text = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
     let text = text.replace("\\n", "\n").replace("\\r", "");

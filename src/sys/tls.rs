@@ -21,16 +21,16 @@ pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 
 /// The contents of a password file, without trailing line breaks.
 pub fn read_password(path: &Path) -> Result<Vec<u8>, String> {
-    let mut password = read_secret(path)?;
+    let mut password = read_secret(path, "password")?;
     while password.pop_if(|byte| matches!(byte, b'\n' | b'\r')).is_some() {}
     if password.is_empty() { Err(named(path, "the password is empty")) } else { Ok(password) }
 }
 
 /// The error for a name that leads to no file, if that name may be the secret that belongs in the file.
 pub fn missing_secret(name: &Path) -> Option<&'static str> {
-    const EXTENSIONS: [&str; 9] =
-        ["pem", "key", "crt", "cer", "cert", "txt", "pass", "password", "new"];
-    let is_path = name.parent().is_some_and(|dir| dir.parent().is_some() && dir.is_dir())
+    const EXTENSIONS: [&str; 10] =
+        ["pem", "key", "crt", "cer", "cert", "txt", "pw", "pass", "password", "new"];
+    let is_path = name.ancestors().skip(1).any(|dir| dir.parent().is_some() && dir.is_dir())
         || name.extension().is_some_and(|it| EXTENSIONS.iter().any(|known| it == *known))
         || name.ends_with("password");
     (!is_path).then_some(
@@ -39,9 +39,9 @@ pub fn missing_secret(name: &Path) -> Option<&'static str> {
     )
 }
 
-pub(crate) fn read_secret(path: &Path) -> Result<Vec<u8>, String> {
+pub(crate) fn read_secret(path: &Path, what: &str) -> Result<Vec<u8>, String> {
     text::read(path).map_err(|error| match missing_secret(path).filter(|_| !path.exists()) {
-        Some(problem) => format!("a password, key or certificate: {problem}"),
+        Some(problem) => format!("the {what} file: {problem}"),
         None => named(path, error),
     })
 }

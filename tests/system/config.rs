@@ -179,7 +179,7 @@ const MISTAKES: &[(&str, &str)] = &[
         "[raft]\nlease = \"no\"\n",
         "line 2: raft.lease: invalid type: string \"no\", expected a boolean",
     ),
-    ("raft = 3\n", "line 1: raft: invalid type: integer `3`, expected a table"),
+    ("raft = 3\n", "line 1: raft: is a value, expected a table: write [raft]"),
     ("data_dir = 3\n", "line 1: data_dir: invalid type: integer `3`, expected a string"),
     // The list of nodes.
     (

@@ -15,10 +15,13 @@ use crate::render::{self, OutputFormat, Style, json_of, quoted};
 #[derive(Parser)]
 #[command(multicall = true)]
 enum Arguments {
-    /// List the locks and leased keys, with their owners and waiters
+    /// List the locks and leased keys with their owners and waiters, the contended ones first
     Locks {
         /// Only the keys with this prefix
         prefix: Option<OsString>,
+        /// Also list every short string with a TTL, such as the locks that libraries take with SET NX
+        #[arg(long)]
+        all: bool,
     },
     /// Break a lock. Its holder notices only at its next renewal, so stop that process first
     Unlock {
@@ -27,6 +30,9 @@ enum Arguments {
         /// The token that `rkv-cli locks` shows. A later holder keeps the lock
         #[arg(value_parser = clap::value_parser!(i64).range(1..))]
         token: i64,
+        /// Also break a key that only `locks --all` shows
+        #[arg(long)]
+        all: bool,
     },
 }
 
@@ -40,26 +46,34 @@ pub fn run(client: &mut Client, command: &[Vec<u8>], output: OutputFormat) -> io
     let name = command[0].to_ascii_lowercase();
     let words = [&name].into_iter().chain(&command[1..]);
     match Arguments::parse_from(words.map(|arg| OsStr::from_bytes(arg))) {
-        Arguments::Locks { prefix } => list(client, prefix.unwrap_or_default().as_bytes(), output),
-        Arguments::Unlock { name, token } => unlock(client, name.as_bytes(), token),
+        Arguments::Locks { prefix, all } => {
+            list(client, prefix.unwrap_or_default().as_bytes(), all, output)
+        }
+        Arguments::Unlock { name, token, all } => unlock(client, name.as_bytes(), token, all),
     }
     .map(|()| Outcome::Done)
 }
 
-fn list(client: &mut Client, prefix: &[u8], output: OutputFormat) -> io::Result<()> {
+fn list(client: &mut Client, prefix: &[u8], all: bool, output: OutputFormat) -> io::Result<()> {
     if prefix.ends_with(b"*") {
         eprintln!("rkv-cli: the prefix is not a pattern, so its * stands only for itself");
     }
     let mut command = [b"LOCKLIST", prefix, b"1000"].map(<[u8]>::to_vec).to_vec();
+    command.extend(all.then(|| "ALL".into()));
+    let (length, mut uncontended) = (command.len(), Vec::new());
     loop {
         let page = client.command(&command).map_err(io::Error::other)?;
         let [locks, next] = parts(&page) else {
             return Err(io::Error::other("unexpected reply to LOCKLIST"));
         };
-        let text: Vec<u8> = parts(locks).iter().flat_map(|lock| describe(lock, output)).collect();
-        io::stdout().write_all(&text)?;
-        let Value::Bulk(next) = next else { return Ok(()) };
-        command.splice(3.., [b"AFTER".to_vec(), next.clone()]);
+        for lock in parts(locks) {
+            match parts(lock).last().map_or(&[][..], parts) {
+                [] => uncontended.extend(describe(lock, output)),
+                _ => io::stdout().write_all(&describe(lock, output))?,
+            }
+        }
+        let Value::Bulk(next) = next else { return io::stdout().write_all(&uncontended) };
+        command.splice(length.., [b"AFTER".to_vec(), next.clone()]);
     }
 }
 
@@ -99,7 +113,16 @@ fn describe(lock: &Value, output: OutputFormat) -> Vec<u8> {
     text.into_bytes()
 }
 
-fn unlock(client: &mut Client, name: &[u8], token: i64) -> io::Result<()> {
+fn unlock(client: &mut Client, name: &[u8], token: i64, all: bool) -> io::Result<()> {
+    let mut info = vec![b"LOCKINFO", name];
+    info.extend(all.then_some(&b"ALL"[..]));
+    if parts(&client.command(&info).map_err(io::Error::other)?).is_empty() {
+        let remedy = if all { "" } else { "; for another library's lock, add --all" };
+        let name = quoted(name);
+        return Err(io::Error::other(format!(
+            "{name} is not held as a lock, so nothing was changed{remedy}"
+        )));
+    }
     let text = token.to_string();
     let delete: [&[u8]; 9] =
         [b"TXN", b"IF", b"REV", name, text.as_bytes(), b"THEN", b"2", b"DEL", name];

@@ -26,7 +26,8 @@ class Follower(Worker[Event]):
     """Follows a range of keys, in one process and one event loop.
 
     Each value is stored with its revision. A later page of the first read, or a key that was read
-    again, can be ahead of the changes, so a change applies only to an older value.
+    again, can be ahead of the changes, so a change applies only to an older value. Changes apply
+    only up to a commit, so that no part of a transaction is published without the rest.
     """
 
     def __init__(
@@ -47,6 +48,8 @@ class Follower(Worker[Event]):
         self.entries: dict[bytes, tuple[bytes, int]] = {}
         # The keys whose entries may differ from the published ones, in the order of their changes.
         self.touched: dict[bytes, None] = {}
+        # The entries are a state of the store at any commit from this revision on.
+        self.consistent_at = 0
         self.limit: float = BLOCK_S + REQUEST_S
         self.current_at = time.monotonic()
         self.loop = runtime.loop()
@@ -75,19 +78,22 @@ class Follower(Worker[Event]):
         await self.connection.close()
 
     async def follow(self) -> None:
-        revision, loaded_at, lineage = None, 0, None
+        revision, lineage, is_current = None, None, False
+        # The changes up to `revision` that no commit has followed yet.
+        held: list[Any] = []
         # A callback that forks returns to this loop in both processes.
         while not self.stopped.is_set() and not self.is_inherited():
+            # The first KREAD precedes the first result, so a user who may not run it gets an
+            # error. Neither it nor the one after a failure waits, so that `error` ends soon.
+            block = ("BLOCK", BLOCK_S * 1000) if is_current and not held else ()
+            is_current = False
             try:
-                # The first KREAD precedes the first result, so a user who may not run it gets an
-                # error. Neither it nor the one after a failure waits, so that `error` ends soon.
-                may_block = revision is not None and revision >= loaded_at and not self.failure
                 if revision is None:
                     lineage = await self.connection.lineage()
-                    revision, loaded_at = await self.load()
-                block = ("BLOCK", BLOCK_S * 1000) if may_block else ()
-                reached, changes = await self.call("KREAD", self.key, revision, *block)
-                for change in changes:
+                    revision, held = await self.load(), []
+                reached, changes = await self.call("KREAD", self.key, revision, "COMMITS", *block)
+                whole = max((n + 1 for n, it in enumerate(changes) if it[0] == b"commit"), default=0)
+                for change in held + changes[:whole] if whole else ():
                     await self.apply(*change[:4])
                 if await self.connection.lineage() != lineage:
                     revision = None
@@ -102,8 +108,9 @@ class Follower(Worker[Event]):
                     self.limit = min(2 * self.limit, MAX_REQUEST_S)
                 await self.back_off(error)
                 continue
-            # Pages from different revisions agree only once the changes have reached the last one.
-            if revision >= loaded_at and not self.stopped.is_set():
+            held = changes[whole:] if whole else held + changes
+            is_current = whole > 0 and changes[whole - 1][1] >= self.consistent_at
+            if is_current and not self.stopped.is_set():
                 self.limit = BLOCK_S + REQUEST_S
                 await self.publish(self.take_edits())
 
@@ -112,8 +119,8 @@ class Follower(Worker[Event]):
         found = ((key[len(self.key) :], self.entries.get(key)) for key in touched)
         return {decode(name): decode(entry[0]) if entry else None for name, entry in found}
 
-    async def load(self) -> tuple[int, int]:
-        """Read all keys, and return the revisions of the first and the last page."""
+    async def load(self) -> int:
+        """Read all keys, and return the revision of the first page."""
         self.touched |= dict.fromkeys(self.entries)
         self.entries = {}
         start, limit, revisions = self.key, PAGE_KEYS, list[int]()
@@ -130,10 +137,13 @@ class Follower(Worker[Event]):
             self.entries.update((key, (value, written)) for key, value, written in page)
             self.touched |= {key: None for key, _, _ in page}
             if len(page) < limit:
-                return revisions[0], revision
+                self.consistent_at = revision
+                return revisions[0]
             start = page[-1][0] + b"\0"
 
     async def apply(self, kind: bytes, revision: int, key: bytes = b"", value: Any = b"") -> None:
+        if kind == b"commit":
+            return
         if kind == b"clear":
             self.touched |= dict.fromkeys(self.entries)
             self.entries = {name: it for name, it in self.entries.items() if it[1] > revision}
@@ -149,7 +159,7 @@ class Follower(Worker[Event]):
         elif kind in (b"del", b"expired"):
             self.entries.pop(key, None)
         elif kind == b"update":
-            _, page = await self.call("KRANGE", key, key + b"\0", "VALUES")
+            self.consistent_at, page = await self.call("KRANGE", key, key + b"\0", "VALUES")
             self.entries.pop(key, None)
             self.entries.update((key, (value, written)) for key, value, written in page)
 

@@ -24,6 +24,7 @@ use crate::ErrorKind;
 const ADVICE: &str = "use a profile with `credential_process = aws configure export-credentials \
                       --profile NAME`, where NAME is this one";
 const KEY_ID: &str = "aws_access_key_id";
+const SECRET_KEY: &str = "aws_secret_access_key";
 const TOKEN_FILE: &str = "web_identity_token_file";
 const RELATIVE_URI: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
 const FULL_URI: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
@@ -94,6 +95,8 @@ impl Source {
             return Err(format!(
                 "{key} in the profile \"{name}\" is empty; give it a value, or remove it"
             ));
+        } else if profile.contains_key(SECRET_KEY) {
+            Source::Keys(name.to_owned())
         } else {
             return Ok(None);
         }))
@@ -148,6 +151,7 @@ impl Source {
             Source::Variables => Signer::new(context, EnvCredentialProvider::new(), signer),
             Source::WebIdentity(role, file, session) => {
                 let role = role.clone().ok_or("web identity needs AWS_ROLE_ARN or role_arn")?;
+                check_token_file("AWS_WEB_IDENTITY_TOKEN_FILE or web_identity_token_file", file)?;
                 let provider =
                     AssumeRoleWithWebIdentityCredentialProvider::with_config(role, file.into())
                         .with_role_session_name(session.clone().unwrap_or("raftkv".into()))
@@ -274,7 +278,7 @@ fn old_file() -> Option<String> {
 fn keys(settings: &Settings, name: &str) -> Result<StaticCredentialProvider, String> {
     let own = settings.credentials(name).filter(|it| it.contains_key(KEY_ID)).cloned();
     let section = own.or_else(|| settings.profile(name)).unwrap_or_default();
-    let keys = section.get(KEY_ID).zip(section.get("aws_secret_access_key"));
+    let keys = section.get(KEY_ID).zip(section.get(SECRET_KEY));
     let (id, secret) =
         keys.ok_or(format!("the keys of the profile \"{name}\" are incomplete or cannot be read"))?;
     let provider = StaticCredentialProvider::new(id, secret);
@@ -296,8 +300,14 @@ fn container() -> Result<ECSCredentialProvider, String> {
         return Err(format!("{FULL_URI} must be an https:// URL, or name loopback or AWS's agent"));
     }
     let provider = ECSCredentialProvider::new().with_endpoint(url);
-    Ok(match variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE") {
-        Some(file) => provider.with_auth_token_file(file),
-        None => provider,
-    })
+    const FILE: &str = "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE";
+    let Some(file) = variable(FILE) else { return Ok(provider) };
+    check_token_file(FILE, &file).map(|()| provider.with_auth_token_file(file))
+}
+
+/// The library's error would quote a token that stands in the place of its file's name.
+fn check_token_file(setting: &str, file: &str) -> Result<(), String> {
+    let path = std::path::Path::new(file);
+    let problem = raftkv_sys::tls::missing_secret(path).filter(|_| !path.exists());
+    problem.map_or(Ok(()), |problem| Err(format!("{setting}: {problem}")))
 }

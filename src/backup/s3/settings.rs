@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
 use raftkv_sys::text;
+use raftkv_sys::tls::missing_secret;
 
 use super::system::variable;
 
@@ -24,8 +25,9 @@ pub(crate) const EMPTY: &str = "empty=";
 
 /// The settings that choose a source of credentials. An empty one usually comes from a template whose
 /// variable was not set.
-const IDENTITY: [&str; 6] = [
+const IDENTITY: [&str; 7] = [
     "aws_access_key_id",
+    "aws_secret_access_key",
     "credential_process",
     "role_arn",
     "web_identity_token_file",
@@ -74,7 +76,9 @@ impl Settings {
                     Err(problem(error.to_string()))
                 }
                 Err(error) => {
-                    let cause = named.map(|_| format!("{name}: {}", problem(error.to_string())));
+                    let hidden = missing_secret(&path).filter(|_| !path.exists());
+                    let cause = hidden.map_or_else(|| problem(error.to_string()), str::to_owned);
+                    let cause = named.map(|_| format!("{name}: {cause}"));
                     unreadable = unreadable.take().or(cause);
                     Ok(File::new())
                 }

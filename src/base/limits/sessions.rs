@@ -100,6 +100,10 @@ pub const LEASE_KEYS: usize = 10_000;
 /// is an error.
 pub const LEASES_BYTES: usize = 24 * 1024 * 1024;
 
+/// The estimated memory of the record of the locks without a lease, which suffices for about 70,000.
+/// A further lock works as usual, but is listed only while it has a waiter, or with `ALL`.
+pub const UNLEASED_LOCKS_BYTES: usize = 8 * 1024 * 1024;
+
 const _: () = assert!(LEASES * 160 < LEASES_BYTES);
 const _: () = assert!(LEASES_BYTES + SNAPSHOT_BLOCK_BYTES < SNAPSHOT_RECORD_BYTES);
 const _: () = assert!(SESSION_REPLY_BYTES + SESSION_REPLY_COST <= SESSIONS_BYTES);

@@ -169,6 +169,8 @@ mutations! {
         "A removed leader counts itself in place of a voter.",
     WatchOutlivesInstall = "watch-outlives-install":
         "Up-to-date watchers are not rewound when a snapshot replaces their history.",
+    WatchCommitsEarly = "watch-commits-early":
+        "A watch reports a commit between two changes of one command.",
     WatchResumesTooFar = "watch-resumes-too-far":
         "A resumed watch skips one change.",
     InstallIgnoresTerm = "install-ignores-term":

@@ -22,9 +22,11 @@ pub(crate) const COMMANDS: &[Spec] = &[
         .check(|args| Listing::parse(args).map(drop))
         .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read))
         .doc(
-            "prefix limit [AFTER key] [NOVALUES]",
+            "prefix limit [AFTER key] [NOVALUES] [DETAILS]",
             "Get a page of the keys with a prefix, with their metadata",
-            "The store revision, the items as in KINFO, and the key to continue after or nil.",
+            "The store revision, the items as in KINFO, and the key to continue after or nil. \
+             `DETAILS` adds to each item its memory in bytes, its lease or nil, and that lease's \
+             remaining ms or -1.",
         )
         .complexity("O(log N + M) where M is the number of keys returned.")
         .own()
@@ -36,10 +38,21 @@ pub struct Listing<'a> {
     pub limit: usize,
     pub after: Option<&'a [u8]>,
     pub with_values: bool,
+    pub with_details: bool,
 }
 
 impl Listing<'_> {
     pub fn parse(args: Args<'_>) -> Result<Listing<'_>, CommandError> {
+        let (listing, [no_values, with_details]) =
+            Listing::parse_with(args, ["novalues", "details"])?;
+        Ok(Listing { with_values: !no_values, with_details, ..listing })
+    }
+
+    /// Parses `prefix limit [AFTER key]`, and returns which of `flags` are given too.
+    pub(crate) fn parse_with<'a>(
+        args: Args<'a>,
+        flags: [&str; 2],
+    ) -> Result<(Listing<'a>, [bool; 2]), CommandError> {
         let limit = args
             .get(2)
             .and_then(parse_integer)
@@ -50,15 +63,18 @@ impl Listing<'_> {
             limit: limit as usize,
             after: None,
             with_values: true,
+            with_details: false,
         };
-        let mut options = args.iter().skip(3);
+        let (mut options, mut given) = (args.iter().skip(3), [false; 2]);
         while let Some(option) = options.next() {
-            match &option.to_ascii_lowercase()[..] {
-                b"after" => listing.after = Some(options.next().ok_or(CommandError::Syntax)?),
-                b"novalues" => listing.with_values = false,
-                _ => return Err(CommandError::Syntax),
+            match flags.iter().position(|flag| is(option, flag)) {
+                Some(flag) => given[flag] = true,
+                None if is(option, "after") => {
+                    listing.after = Some(options.next().ok_or(CommandError::Syntax)?);
+                }
+                None => return Err(CommandError::Syntax),
             }
         }
-        Ok(listing)
+        Ok((listing, given))
     }
 }

@@ -17,12 +17,13 @@ pub(crate) const COMMANDS: &[Spec] = &[
         .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read))
         .marked(Trait::WatchesKeys)
         .doc(
-            "prefix [FROM revision]",
+            "prefix [FROM revision] [COMMITS]",
             "Stream changes to keys with a prefix, in order, starting from a revision",
             "The starting revision, then the changes after it. In RESP2 each is an array: \
              `kwatch`, the prefix, the event (`set`, `append`, `expire`, `persist`, `del`, \
              `expired`, `clear`, `update` for a collection, `progress`, `compacted`), the revision \
-             and, depending on the event, key, value and deadline in milliseconds.",
+             and, depending on the event, key, value and deadline in milliseconds. With `COMMITS`, \
+             the event `commit` follows the last change of each command, transaction or script.",
         )
         .since("0.1.0")
         .errors(
@@ -60,10 +61,12 @@ pub(crate) const COMMANDS: &[Spec] = &[
         .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read))
         .marked(Trait::WatchesKeys)
         .doc(
-            "prefix revision [COUNT count] [BLOCK milliseconds]",
+            "prefix revision [COUNT count] [BLOCK milliseconds] [COMMITS]",
             "Read the changes to keys with a prefix after a revision, or wait for one",
             "The revision to pass to the next call, and an array of changes, which is empty after \
-             a timeout. Each change has the fields of a `KWATCH` event from the event's name on.",
+             a timeout. Each change has the fields of a `KWATCH` event from the event's name on. \
+             With `COMMITS`, a `commit` follows each command, transaction or script, and also ends a \
+             reply without changes.",
         )
         .since("0.8.0")
         .errors("`COMPACTED revision ...`: changes up to that revision were discarded")
@@ -86,6 +89,8 @@ pub struct ChangeRead<'a> {
     pub count: usize,
     /// How long to wait for a change, where 0 means no limit.
     pub block_ms: Option<u64>,
+    /// Whether the reply shows where commands end.
+    pub shows_commits: bool,
 }
 
 fn parse_unsigned(word: Option<&[u8]>) -> Result<u64, CommandError> {
@@ -104,11 +109,13 @@ pub fn parse_read(args: Args<'_>) -> Result<ChangeRead<'_>, CommandError> {
         return Err(CommandError::KeyTooLong);
     }
     let after = Revision(parse_unsigned(words.next())?);
-    let mut read = ChangeRead { prefix, after, count: limits::READ_CHANGES, block_ms: None };
+    let count = limits::READ_CHANGES;
+    let mut read = ChangeRead { prefix, after, count, block_ms: None, shows_commits: false };
     while let Some(option) = words.next() {
         match option {
             _ if is(option, "count") => read.count = parse_unsigned(words.next())? as usize,
             _ if is(option, "block") => read.block_ms = Some(parse_unsigned(words.next())?),
+            _ if is(option, "commits") => read.shows_commits = true,
             _ => return Err(CommandError::Syntax),
         }
     }
@@ -122,6 +129,8 @@ pub struct Watch<'a> {
     pub prefix: &'a [u8],
     /// Send the changes after this revision. `None` means the current revision.
     pub from: Option<Revision>,
+    /// Whether events show where commands end.
+    pub shows_commits: bool,
 }
 
 /// Parses KWATCH.
@@ -134,17 +143,15 @@ pub fn parse(args: Args<'_>) -> Result<Watch<'_>, CommandError> {
     if prefix.len() > limits::KEY_BYTES {
         return Err(CommandError::KeyTooLong);
     }
-    let from = match words.next() {
-        None => None,
-        Some(word) if word.eq_ignore_ascii_case(b"from") => {
-            Some(Revision(parse_unsigned(words.next())?))
+    let mut watch = Watch { prefix, from: None, shows_commits: false };
+    while let Some(option) = words.next() {
+        match option {
+            _ if is(option, "from") => watch.from = Some(Revision(parse_unsigned(words.next())?)),
+            _ if is(option, "commits") => watch.shows_commits = true,
+            _ => return Err(CommandError::Syntax),
         }
-        Some(_) => return Err(CommandError::Syntax),
-    };
-    match words.next() {
-        None => Ok(Watch { prefix, from }),
-        Some(_) => Err(CommandError::Syntax),
     }
+    Ok(watch)
 }
 
 /// Appends the header of an event as a RESP3 push. The RESP2 form differs only in its first byte;

@@ -16,12 +16,16 @@ const MOST_WAIT_MS: u64 = 3_600_000;
 /// The response that one of these routes promises.
 #[derive(Debug)]
 pub(super) enum Answer {
-    Granted { ttl_ms: u64 },
+    Granted {
+        ttl_ms: u64,
+    },
     Lease(u64),
     Revoked(u64),
     Acquired(Vec<u8>),
     Lock,
     Locks,
+    /// A refusal to break a key, which depends on whether it has the given token.
+    NoLock,
 }
 
 #[derive(Deserialize)]
@@ -70,10 +74,14 @@ pub(super) fn locks(
     request: &Request,
     rest: &[u8],
     query: &mut Query<'_>,
+    observed: Option<u64>,
 ) -> Result<HttpCommand, Response> {
     let Some(key) = rest.strip_prefix(b"/") else {
         allow(request, READ)?;
-        return query.page(Shape::Coordination(Answer::Locks), "LOCKLIST");
+        let mut list = query.page(Shape::Coordination(Answer::Locks), "LOCKLIST")?;
+        list.flag("ALL", query.flag("all")?);
+        list.flag("CONTENDED", query.flag("contended")?);
+        return Ok(list);
     };
     allow(request, "GET, HEAD, POST, DELETE")?;
     let key = unescape(key)?;
@@ -82,9 +90,30 @@ pub(super) fn locks(
         b"POST" => acquire(&key, &request.body),
         b"DELETE" => {
             let token = number("token", &query.require("token")?, IDS)?;
-            Ok(routes::delete(&key, Check::Revision(token)))
+            Ok(match query.flag("all")?.then_some(1).or(observed) {
+                None => HttpCommand::new(Shape::IsLock, &[b"LOCKINFO", &key]),
+                Some(0) => {
+                    let mut compare = command(Answer::NoLock, &[b"TXN", b"IF", b"REV", &key]);
+                    compare.push(&[token.to_string().as_bytes()]);
+                    compare
+                }
+                Some(_) => routes::delete(&key, Check::Revision(token)),
+            })
         }
-        _ => Ok(command(Answer::Lock, &[b"LOCKINFO", &key])),
+        _ => {
+            let mut info = command(Answer::Lock, &[b"LOCKINFO", &key]);
+            info.flag("ALL", query.flag("all")?);
+            Ok(info)
+        }
+    }
+}
+
+/// What the reply to `LOCKINFO` says, unless it is an error for the client. A holder needs no
+/// permission for that command to release its lock.
+pub(super) fn is_lock(reply: &Reply) -> Option<bool> {
+    match reply {
+        Reply::Error(error) => error.starts_with("NOPERM").then_some(true),
+        _ => Some(!parts(reply).is_empty()),
     }
 }
 
@@ -136,6 +165,13 @@ impl Answer {
                 ("items", Json::List(parts(locks).iter().map(lock).collect())),
                 ("next", next.into()),
             ])),
+            (Answer::NoLock, _, [Reply::Integer(1), _]) => Response::error(
+                409,
+                "not_a_lock",
+                "ACQUIRE has not made this key, and it has no lease or waiter; to break another \
+                 library's lock, add all=true",
+            ),
+            (Answer::NoLock, ..) => Response::precondition_failed(),
             (_, _, []) => Response::error(404, "not_found", "the key is missing, or is not a lock"),
             _ => Response::json(&lock(reply)),
         }

@@ -7,6 +7,7 @@
 //! then writes only if the key still has that revision. If it does not, the write starts over.
 
 mod batch;
+mod collections;
 mod conditions;
 mod coordination;
 mod guard;
@@ -179,6 +180,8 @@ impl Session {
             Err(response) => return self.respond(response, out),
         };
         let routed = routes::route(&request, &conditions, observed, inbox.policy, inbox.sizes);
+        // Only a write whose conditions were checked in the first step can lose a race.
+        let may_restart = observed.is_some() && !conditions.is_empty();
         if matches!(request.method(), b"GET" | b"HEAD") {
             self.read_conditions = conditions;
         }
@@ -191,7 +194,7 @@ impl Session {
                 self.respond(Response::from_error(OVER_LARGE_MEMORY), out);
             }
             Ok((command, context)) => {
-                if observed.is_some() || matches!(command.shape, Shape::Revision) {
+                if may_restart || command.shape.is_first_step() {
                     self.two_step_write = Some(request);
                 }
                 self.state = State::Executing(command.submit(context, inbox));
@@ -225,6 +228,11 @@ impl Session {
             }
             (State::Executing(Shape::Revision), Reply::Array(items)) => {
                 self.state = State::Resuming(Some(render::revision(items)));
+            }
+            (State::Executing(Shape::IsLock), _)
+                if let Some(is_lock) = coordination::is_lock(reply) =>
+            {
+                self.state = State::Resuming(Some(is_lock.into()));
             }
             (State::Executing(shape), _) => match shape.render(reply) {
                 response if response.status == 412 && self.two_step_write.is_some() => {

@@ -22,6 +22,8 @@ pub(super) enum Shape {
     Delete(Vec<u8>),
     /// The first step of a two-step write. Only an error becomes a response.
     Revision,
+    /// The first step of breaking a lock.
+    IsLock,
     List,
     Batch(Vec<(Kind, Vec<u8>)>),
     Coordination(Answer),
@@ -36,6 +38,10 @@ pub(super) enum Shape {
 }
 
 impl Shape {
+    pub(crate) fn is_first_step(&self) -> bool {
+        matches!(self, Shape::Revision | Shape::IsLock)
+    }
+
     pub(crate) fn render(&self, reply: &Reply) -> Response {
         let not_found = || Response::error(404, "not_found", "the key does not exist");
         match (self, reply, parts(reply)) {
@@ -116,7 +122,9 @@ pub(super) fn revision(items: &[Reply]) -> u64 {
 
 /// An item of `KINFO` or `KLIST`.
 pub(super) fn item(found: &Reply, with_type: bool) -> Json<'_> {
-    let [key, kind, revision, ttl_ms, size, value] = parts(found) else { return Json::Null };
+    let [key, kind, revision, ttl_ms, size, value, details @ ..] = parts(found) else {
+        return Json::Null;
+    };
     let value = match value {
         Reply::Nil => ("value", Json::Absent),
         Reply::Array(_) => ("elements", value.into()),
@@ -125,6 +133,10 @@ pub(super) fn item(found: &Reply, with_type: bool) -> Json<'_> {
     let mut fields = vec![("key", key.into()), value, ("revision", revision.into()), ttl(ttl_ms)];
     if with_type {
         fields.extend([("type", kind.into()), ("size", size.into())]);
+    }
+    if let [bytes, lease, lease_ms] = details {
+        let lease_ms = ("lease_ttl_ms", ttl(lease_ms).1);
+        fields.extend([("memory_bytes", bytes.into()), ("lease", lease.into()), lease_ms]);
     }
     Json::Object(fields)
 }

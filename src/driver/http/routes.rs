@@ -17,7 +17,7 @@ use super::conditions::{Check, Conditions};
 use super::guard::Policy;
 use super::render::Shape;
 use super::response::{JSON, Response, TEXT};
-use super::{batch, coordination, guard, json};
+use super::{batch, collections, coordination, guard, json};
 use crate::conversation::Inbox;
 
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
@@ -36,6 +36,11 @@ const ASSETS: &[(&str, &str, &str)] = &[
     ("/ui/locks.js", "text/javascript", include_str!("assets/locks.js")),
     ("/ui/memory.js", "text/javascript", include_str!("assets/memory.js")),
     ("/ui/stream.js", "text/javascript", include_str!("assets/stream.js")),
+    ("/ui/collection.js", "text/javascript", include_str!("assets/collection.js")),
+    ("/ui/describe.js", "text/javascript", include_str!("assets/describe.js")),
+    ("/ui/editor.js", "text/javascript", include_str!("assets/editor.js")),
+    ("/ui/search.js", "text/javascript", include_str!("assets/search.js")),
+    ("/ui/value.js", "text/javascript", include_str!("assets/value.js")),
     ("/openapi.json", JSON, include_str!("assets/openapi.json")),
     ("/livez", JSON, "{\"status\":\"ok\"}\n"),
 ];
@@ -66,6 +71,12 @@ impl HttpCommand {
     pub(crate) fn option(&mut self, name: &str, value: Option<u64>) {
         if let Some(value) = value {
             self.push(&[name.as_bytes(), value.to_string().as_bytes()]);
+        }
+    }
+
+    pub(crate) fn flag(&mut self, name: &str, is_given: bool) {
+        if is_given {
+            self.push(&[name.as_bytes()]);
         }
     }
 
@@ -160,7 +171,7 @@ impl<'a> Query<'a> {
         Ok(())
     }
 
-    fn take(&mut self, name: &str) -> Option<Vec<u8>> {
+    pub(crate) fn take(&mut self, name: &str) -> Option<Vec<u8>> {
         let at = self.0.iter().position(|(given, _)| *given == name.as_bytes())?;
         Some(self.0.remove(at).1)
     }
@@ -169,14 +180,18 @@ impl<'a> Query<'a> {
         self.take(name).ok_or_else(|| Response::invalid(format!("missing parameter: {name}")))
     }
 
-    fn number(&mut self, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Response> {
+    pub(crate) fn number(
+        &mut self,
+        name: &str,
+        range: RangeInclusive<u64>,
+    ) -> Result<Option<u64>, Response> {
         self.take(name)
             .filter(|text| !text.is_empty())
             .map(|text| number(name, &text, range))
             .transpose()
     }
 
-    fn flag(&mut self, name: &str) -> Result<bool, Response> {
+    pub(crate) fn flag(&mut self, name: &str) -> Result<bool, Response> {
         match self.take(name).as_deref() {
             None | Some(b"false" | b"False" | b"0") => Ok(false),
             Some(b"" | b"true" | b"True" | b"1") => Ok(true),
@@ -217,7 +232,8 @@ pub(super) fn allow(request: &Request, methods: &'static str) -> Result<(), Resp
     }
 }
 
-/// `observed` is the key's revision, once a two-step write has read it.
+/// `observed` is what the first step of a two-step write has read: the key's revision, or for a lock
+/// whether it is one.
 pub(super) fn route(
     request: &Request,
     conditions: &Conditions,
@@ -286,7 +302,7 @@ pub(super) fn route(
     context.read_mode = match query.take("consistency").as_deref() {
         None => None,
         Some(b"linearizable") => Some(ReadMode::Linearizable),
-        Some(b"stale") => (!matches!(command.shape, Shape::Revision)).then_some(ReadMode::Stale),
+        Some(b"stale") => (!command.shape.is_first_step()).then_some(ReadMode::Stale),
         Some(_) => return Err(Response::invalid("consistency must be linearizable or stale")),
     };
     query.finish()?;
@@ -347,8 +363,12 @@ fn data_route<'a>(
         }
         return match leases {
             Some(_) => coordination::leases(request, rest),
-            None => coordination::locks(request, rest, query),
+            None => coordination::locks(request, rest, query, observed),
         };
+    }
+    if let Some(build) = collections::route(path) {
+        allow(request, READ)?;
+        return build(&query.require("key")?, query);
     }
     match path {
         b"/kv" => allow(request, READ).and_then(|()| list(query)),
@@ -371,25 +391,6 @@ fn data_route<'a>(
             command.option("PX", query.number("ttl_ms", TTLS_MS)?);
             Ok(command)
         }
-        b"/stream/entries" => {
-            allow(request, READ)?;
-            let end = query.take("before").map_or(b"+".to_vec(), |id| [b"(", &*id].concat());
-            let mut command = HttpCommand::new(
-                Shape::Nested,
-                &[b"XREVRANGE", &query.require("key")?, &end, b"-"],
-            );
-            command.option("COUNT", Some(query.number("limit", 1..=1000)?.unwrap_or(100)));
-            Ok(command)
-        }
-        b"/stream/groups" => {
-            allow(request, READ)?;
-            Ok(HttpCommand::new(Shape::Nested, &[b"XINFO", b"GROUPS", &query.require("key")?]))
-        }
-        b"/stream/consumers" => {
-            allow(request, READ)?;
-            let (key, group) = (query.require("key")?, query.require("group")?);
-            Ok(HttpCommand::new(Shape::Nested, &[b"XINFO", b"CONSUMERS", &key, &group]))
-        }
         b"/watch" => {
             allow(request, READ)?;
             let mut command = HttpCommand::new(
@@ -401,6 +402,7 @@ fn data_route<'a>(
                 .map(|id| number("Last-Event-ID", id, REVISIONS))
                 .transpose()?;
             command.option("FROM", resumed.or(query.number("from", REVISIONS)?));
+            command.flag("COMMITS", query.flag("commits")?);
             Ok(command)
         }
         _ => Err(Response::error(404, "no_route", "no such route; see /openapi.json")),
@@ -409,9 +411,8 @@ fn data_route<'a>(
 
 fn list(query: &mut Query<'_>) -> Result<HttpCommand, Response> {
     let mut command = query.page(Shape::List, "KLIST")?;
-    if query.flag("keys_only")? {
-        command.push(&[b"NOVALUES"]);
-    }
+    command.flag("NOVALUES", query.flag("keys_only")?);
+    command.flag("DETAILS", query.flag("details")?);
     Ok(command)
 }
 

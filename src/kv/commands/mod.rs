@@ -2,6 +2,7 @@
 
 pub mod collections;
 pub mod data;
+mod first_ttl;
 pub mod server;
 #[cfg(test)]
 mod sizes_tests;

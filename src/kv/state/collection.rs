@@ -89,6 +89,11 @@ pub(crate) struct Collection {
 }
 
 impl Collection {
+    /// The memory of each of its pages. A small collection has only its root.
+    pub(crate) fn page_sizes(&self, store: &Store) -> impl Iterator<Item = usize> {
+        (self.id != 0).then(|| store.page_sizes(self.id.to_le_bytes())).into_iter().flatten()
+    }
+
     /// Creates an empty collection.
     pub(crate) fn new(kind: Kind) -> Collection {
         let (expiring, root, last_read) = Default::default();

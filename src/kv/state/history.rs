@@ -6,6 +6,10 @@
 //! A [`Position`] is valid only on one node. To resume on another, a subscriber has a `Cursor`.
 //! Messages use no revision, so each is numbered by its log entry and its order in that entry. The
 //! number is stored in place of a deadline.
+//!
+//! A *commit* is a revision at which a command of the log has ended, or at which all keys with one
+//! deadline have been removed. Clients can observe the store only there. Each change records the last
+//! commit before it, so that a watcher finds the commits without looking back.
 
 mod large_values;
 mod remnants;
@@ -85,6 +89,15 @@ pub struct Detail {
     pub is_new: bool,
     /// The change's value is only a reference for [`History::large_value`]. The history sets this.
     pub is_large: bool,
+    /// The last commit before the change. The history sets this.
+    pub after_commit: Revision,
+}
+
+/// What makes keys expire together.
+#[derive(Clone, Copy)]
+pub(crate) enum Expiry {
+    Deadline,
+    Lease,
 }
 
 /// A position between two changes.
@@ -136,10 +149,15 @@ pub struct History {
     last_message: u64,
     /// The code of the running command.
     command: u16,
+    /// The commit that the next change follows.
+    commit: Revision,
+    /// For each [`Expiry`], whether only a part of the keys that have expired together is removed.
+    is_partial: [bool; 2],
 }
 
-/// The header before a change's key and value: kind, command, revision, deadline and two lengths.
-const HEADER_BYTES: usize = 1 + 2 + 8 + 8 + 4 + 4;
+/// The header before a change's key and value: kind, command, revision, deadline, the distance from
+/// the last commit, and two lengths.
+const HEADER_BYTES: usize = 1 + 2 + 8 + 8 + 4 + 4 + 4;
 
 /// The bit of the stored key length that holds [`Detail::is_large`].
 const LARGE_BIT: u32 = 1 << 31;
@@ -168,6 +186,8 @@ impl Default for History {
             message_floor: 0,
             last_message: 0,
             command: 0,
+            commit: Revision::ZERO,
+            is_partial: [false; 2],
         }
     }
 }
@@ -189,6 +209,29 @@ impl History {
     /// Attributes the following changes to this command.
     pub(crate) fn begin(&mut self, command: u16) {
         self.command = command;
+    }
+
+    /// Records that the store is between two commands at `revision`.
+    #[inline]
+    pub(crate) fn commit(&mut self, revision: Revision) {
+        self.commit = self.last_commit(revision);
+    }
+
+    /// Records whether the removal of expired keys has stopped inside a group that expired together.
+    pub(crate) fn note_expiry(&mut self, expiry: Expiry, is_partial: bool) {
+        self.is_partial[expiry as usize] = is_partial;
+    }
+
+    /// Whether the next commit waits for the removal of more expired keys.
+    #[inline]
+    pub(crate) fn is_amid_expiry(&self) -> bool {
+        self.is_partial != [false; 2]
+    }
+
+    /// The last commit of a store that is between two commands at `revision`.
+    #[inline]
+    pub fn last_commit(&self, revision: Revision) -> Revision {
+        if self.is_amid_expiry() { self.commit } else { revision }
     }
 
     /// Sets the size limit for future changes.
@@ -270,9 +313,11 @@ impl History {
         LittleEndian::write_u16(&mut header[1..3], command);
         LittleEndian::write_u64(&mut header[3..11], revision.0);
         LittleEndian::write_u64(&mut header[11..19], deadline);
+        let distance = u32::try_from(revision.0.saturating_sub(self.commit.0)).unwrap_or(u32::MAX);
+        LittleEndian::write_u32(&mut header[19..23], distance);
         let large_bit = if detail.is_large { LARGE_BIT } else { 0 };
-        LittleEndian::write_u32(&mut header[19..23], key.len() as u32 | large_bit);
-        LittleEndian::write_u32(&mut header[23..27], value.len() as u32);
+        LittleEndian::write_u32(&mut header[23..27], key.len() as u32 | large_bit);
+        LittleEndian::write_u32(&mut header[27..31], value.len() as u32);
         let chunk = self.chunks.back_mut().expect("a chunk was added above if needed");
         let is_new = chunk.last < revision || kind == ChangeKind::Message;
         assert!(is_new, "each change has a revision of its own");
@@ -535,8 +580,14 @@ impl History {
 #[inline]
 fn detail_of(bytes: &[u8]) -> Detail {
     let tag = bytes[0];
-    let is_large = LittleEndian::read_u32(&bytes[19..23]) & LARGE_BIT != 0;
-    Detail { database: tag >> 4, is_special: tag & 8 != 0, is_new: tag & 7 == CREATED, is_large }
+    let distance = LittleEndian::read_u32(&bytes[19..23]);
+    Detail {
+        database: tag >> 4,
+        is_special: tag & 8 != 0,
+        is_new: tag & 7 == CREATED,
+        is_large: LittleEndian::read_u32(&bytes[23..27]) & LARGE_BIT != 0,
+        after_commit: Revision(LittleEndian::read_u64(&bytes[3..11]) - u64::from(distance)),
+    }
 }
 
 /// The number of the first change in `bytes` if it is a message, or else 0.
@@ -550,9 +601,9 @@ fn read(bytes: &[u8]) -> Option<(Change<'_>, usize)> {
     steps::count();
     let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
     let deadline = LittleEndian::read_u64(&header[11..19]);
-    let key_bytes = LittleEndian::read_u32(&header[19..23]) & !LARGE_BIT;
+    let key_bytes = LittleEndian::read_u32(&header[23..27]) & !LARGE_BIT;
     let (key, rest) = rest.split_at(key_bytes as usize);
-    let value = &rest[..LittleEndian::read_u32(&header[23..27]) as usize];
+    let value = &rest[..LittleEndian::read_u32(&header[27..31]) as usize];
     let kind = KINDS[usize::from(header[0] & 7)];
     let has_deadline = deadline != NO_DEADLINE && kind != ChangeKind::Message;
     let change = Change {

@@ -2,6 +2,9 @@
 //!
 //! A lease expires by the store's clock. Its keys become invisible at once and are removed a few
 //! per entry. Few keys have a lease, so attachments are in a separate table instead of each record.
+//!
+//! The locks that `ACQUIRE` has made without a lease are in the same table, under [`NO_LEASE`]. A write
+//! that would detach a key therefore also ends its being a lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,8 +25,11 @@ use crate::engine::relocation::{Budget, Cursor};
 const LEASE_BYTES: usize = 160;
 const ATTACHED_BYTES: usize = 96;
 
+/// No lease has this ID.
+const NO_LEASE: LeaseId = LeaseId(0);
+
 /// One lease.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Lease {
     /// The lifetime from the grant or the last keepalive.
     pub(crate) ttl_ms: u64,
@@ -42,6 +48,8 @@ pub struct Leases {
     by_deadline: BTreeSet<(ClusterTime, LeaseId)>,
     by_key: BTreeMap<Arc<[u8]>, LeaseId>,
     bytes: usize,
+    /// The keys of [`NO_LEASE`], and their size. That has a limit of its own.
+    unleased: (Arc<Lease>, usize),
     /// A running digest of all lease changes.
     folded: u64,
     /// How to revert the changes since the savepoint, and `folded` at that time.
@@ -88,7 +96,20 @@ impl Leases {
 
     /// The lease that a key is attached to.
     pub fn of_key(&self, key: &[u8]) -> Option<LeaseId> {
-        self.by_key.get(key).copied()
+        self.by_key.get(key).copied().filter(|id| *id != NO_LEASE)
+    }
+
+    /// Whether a key has a lease, or `ACQUIRE` has made it.
+    pub(crate) fn is_lock(&self, key: &[u8]) -> bool {
+        self.by_key.contains_key(key)
+    }
+
+    /// The row that has the keys of `id`, and the size that they count towards.
+    fn row(&mut self, id: LeaseId) -> (&mut Arc<Lease>, &mut usize) {
+        match id {
+            NO_LEASE => (&mut self.unleased.0, &mut self.unleased.1),
+            _ => (self.table.get_mut(&id).expect("a key's lease is in the table"), &mut self.bytes),
+        }
     }
 
     /// Whether the lease is in the table, even if it has expired.
@@ -186,9 +207,9 @@ impl Leases {
     fn attach(&mut self, key: &[u8], id: LeaseId) {
         self.detach(key);
         let key: Arc<[u8]> = key.into();
-        self.bytes += ATTACHED_BYTES + key.len();
         self.folded = fold(self.folded, id.0 ^ u64::from(crc32fast::hash(&key)) << 32);
-        let lease = self.table.get_mut(&id).expect("the caller checked that the lease exists");
+        let (lease, bytes) = self.row(id);
+        *bytes += ATTACHED_BYTES + key.len();
         Arc::make_mut(lease).keys.insert(key.clone());
         self.remember(Undo::Attached(key.clone()));
         self.by_key.insert(key, id);
@@ -206,9 +227,9 @@ impl Leases {
     fn detach_if_attached(&mut self, key: &[u8]) {
         let Some((shared, id)) = self.by_key.remove_entry(key) else { return };
         self.remember(Undo::Detached(shared, id));
-        let lease = self.table.get_mut(&id).expect("a key's lease is in the table");
+        let (lease, bytes) = self.row(id);
         Arc::make_mut(lease).keys.remove(key);
-        self.bytes -= ATTACHED_BYTES + key.len();
+        *bytes -= ATTACHED_BYTES + key.len();
         self.folded = fold(self.folded, id.0 ^ u64::from(crc32fast::hash(key)) << 32);
     }
 
@@ -217,14 +238,14 @@ impl Leases {
         let by_key = std::mem::take(&mut self.by_key);
         let mut with_keys = BTreeSet::new();
         for (key, id) in &by_key {
-            self.bytes -= ATTACHED_BYTES + key.len();
+            *self.row(*id).1 -= ATTACHED_BYTES + key.len();
             self.folded = fold(self.folded, id.0);
             with_keys.insert(*id);
             self.remember(Undo::Detached(key.clone(), *id));
         }
         let mut emptied = Vec::new();
         for id in with_keys {
-            let lease = self.table.get_mut(&id).expect("a key's lease is in the table");
+            let (lease, _) = self.row(id);
             // Replace the lease: `Arc::make_mut` would copy a shared one only to empty it.
             let (ttl_ms, deadline) = (lease.ttl_ms, lease.deadline);
             let keyless = Arc::new(Lease { ttl_ms, deadline, keys: BTreeSet::new() });
@@ -237,7 +258,8 @@ impl Leases {
     /// A copy-on-write view of the leases for a snapshot. Copies no keys.
     pub(crate) fn captured(&self) -> Captured<Lease> {
         let leases = self.table.iter().map(|(id, lease)| (id.0, Arc::clone(lease)));
-        Captured::new(self.folded, leases)
+        let unleased = (self.unleased.1 > 0).then(|| (NO_LEASE.0, Arc::clone(&self.unleased.0)));
+        Captured::new(self.folded, unleased.into_iter().chain(leases))
     }
 
     /// Restores one snapshot section. Returns `None` if it is malformed, possibly after restoring
@@ -250,16 +272,15 @@ impl Leases {
             let (ttl_ms, deadline) = (take_number(rest)?, ClusterTime(take_number(rest)?));
             let numbers = 1..=i64::MAX as u64;
             let is_valid = numbers.contains(&id.0) && numbers.contains(&ttl_ms);
-            if !is_valid || self.contains(id) || self.table.len() >= limits::LEASES {
+            if is_valid && !self.contains(id) && self.table.len() < limits::LEASES {
+                self.grant(id, ttl_ms, deadline);
+            } else if (id, ttl_ms) != (NO_LEASE, 0) {
                 return None;
             }
-            self.grant(id, ttl_ms, deadline);
             for _ in 0..take_number(rest)? {
                 let length = usize::try_from(take_number(rest)?).ok()?;
                 let key = rest.split_off(..length)?;
-                if self.of_key(key).is_some()
-                    || key.len() > limits::KEY_BYTES + super::scope::PREFIX_BYTES
-                {
+                if self.is_lock(key) || key.len() > limits::KEY_BYTES + super::scope::PREFIX_BYTES {
                     return None;
                 }
                 self.attach(key, id);
@@ -272,12 +293,13 @@ impl Leases {
     pub(crate) fn recount(&self, is_stored: impl Fn(&[u8]) -> bool) {
         let by_deadline = self.table.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
         recount::same("the index of leases", &self.by_deadline, &by_deadline);
-        let attached =
-            self.table.iter().flat_map(|(id, it)| it.keys.iter().map(|key| (key.clone(), *id)));
+        let rows = self.table.iter().chain([(&NO_LEASE, &self.unleased.0)]);
+        let attached = rows.flat_map(|(id, it)| it.keys.iter().map(|key| (key.clone(), *id)));
         recount::same("the index of attached keys", &self.by_key, &attached.collect());
         recount::holds("each attached key exists", self.by_key.keys().all(|key| is_stored(key)));
         let key_bytes: usize = self.by_key.keys().map(|key| ATTACHED_BYTES + key.len()).sum();
-        recount::same("the size of the leases", self.bytes, self.count() * LEASE_BYTES + key_bytes);
+        let bytes = self.bytes + self.unleased.1;
+        recount::same("the size of the leases", bytes, self.count() * LEASE_BYTES + key_bytes);
     }
 }
 
@@ -294,7 +316,7 @@ impl Leases {
     pub(crate) fn relocate(&mut self, at: &mut Relocation, budget: &mut Budget) -> bool {
         at.by_key.relocate_map(&mut self.by_key, budget, |key, id| {
             let key: Arc<[u8]> = key[..].into();
-            let lease = self.table.get_mut(id).expect("a key's lease is in the table");
+            let lease = self.table.get_mut(id).unwrap_or(&mut self.unleased.0);
             Arc::make_mut(lease).keys.replace(key.clone());
             (key.clone(), *id, key.len())
         }) && at.table.relocate_map(&mut self.table, budget, |id, lease| {
@@ -494,6 +516,14 @@ impl Store {
     pub(crate) fn attach(&mut self, key: &[u8], id: LeaseId) {
         if self.contains(key) {
             self.leases.attach(&self.locate(key), id);
+        }
+    }
+
+    /// Records that `ACQUIRE` has made a key without a lease.
+    pub(crate) fn note_lock(&mut self, key: &[u8]) {
+        let bytes = self.leases.unleased.1 + ATTACHED_BYTES + key.len();
+        if self.command_set().records_locks() && bytes <= limits::UNLEASED_LOCKS_BYTES {
+            self.attach(key, NO_LEASE);
         }
     }
 

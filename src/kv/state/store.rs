@@ -179,6 +179,7 @@ impl Store {
         if self.undo.is_none() {
             self.history.begin_entry(entry.index);
         }
+        self.commit();
         self.continues_chain = false;
         self.credit_leases(entry, is_new_term);
         let before = self.clock;
@@ -306,6 +307,14 @@ impl Store {
 
     pub(crate) fn history_mut(&mut self) -> &mut History {
         &mut self.history
+    }
+
+    /// Records in the history that the changes so far form a state that clients can observe.
+    #[inline]
+    pub(crate) fn commit(&mut self) {
+        if self.undo.is_none() {
+            self.history.commit(self.revision);
+        }
     }
 
     /// Attributes the following changes to the command with this code.

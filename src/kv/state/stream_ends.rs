@@ -8,10 +8,8 @@ use std::collections::VecDeque;
 
 use raftkv_base::limits;
 use raftkv_base::types::ClusterTime;
-use raftkv_commands::collections::stream::ids::Id;
+use raftkv_commands::collections::stream::ids::{Id, format_id};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
-
-use crate::commands::collections::stream::format_id;
 
 /// So many of the latest additions are searched for one to the same stream in the same millisecond.
 const NEIGHBOURS: usize = 8;

@@ -67,6 +67,7 @@ pub(super) fn describe(cas: &[CertificateDer<'_>], chain: &[CertificateDer<'_>])
         issuers: parsed(&own_cas).chain(parsed(chain)).map(key).chain(unknown).collect(),
         trusted: parsed(cas).map(key).chain(names).collect(),
         lacks_usage,
+        problem: None,
     }
 }
 

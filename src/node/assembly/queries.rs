@@ -148,6 +148,12 @@ impl Node {
         self.backend.subscriptions.has(client)
     }
 
+    /// Whether a client has sent a write that is about to be routed. A client that sends and closes at
+    /// once is reset by its first reply, and must not be removed before then.
+    pub fn has_unrouted_write(&self, id: ClientId) -> bool {
+        self.backend.clients.get(id).is_some_and(|it| it.has_unrouted_write())
+    }
+
     /// Whether the client could send its next command on another connection. A library does not
     /// look for a closed connection during its set-up or a transaction. `is_urgent` ignores the
     /// set-up.

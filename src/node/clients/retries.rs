@@ -16,7 +16,7 @@ use raftkv_commands::{Group, Spec, TABLE};
 use raftkv_proto::args::Args;
 use raftkv_proto::reply::Reply;
 
-use super::{Clients, Origin, Slot};
+use super::{Clients, Obstacle, Origin, Slot, State};
 use crate::effect::Effect;
 use crate::requests::{Request, Requests};
 
@@ -303,6 +303,18 @@ fn digests(
 }
 
 impl super::Client {
+    /// Whether it may have parked a write, and waits only for this node. A proxy resends its writes.
+    pub(crate) fn has_unrouted_write(&self) -> bool {
+        let waits_for_node = match self.state() {
+            State::Parked(Obstacle::Pause | Obstacle::LargePop) => false,
+            State::Parked(_) | State::Scheduled => true,
+            State::Ready | State::Blocked { .. } => false,
+        };
+        waits_for_node
+            && self.burst.may_park_write
+            && !(self.closing || self.is_proxied || self.is_http || self.is_behind)
+    }
+
     /// A digester for the commands that follow those which have been routed.
     fn digester(&self) -> Digester {
         let database = self.settings.database;

@@ -297,8 +297,12 @@ fn security(cluster: &Cluster<'_>, found: &mut Findings) {
     }
     let with_tls = || cluster.reports().filter_map(|it| Some((it.id, it.trust.as_ref()?)));
     for (id, trust) in with_tls() {
-        if trust.lacks_usage {
-            let message = format!("node {id} could make no new connection: {}", Trust::USAGE_RULE);
+        if let Some(problem) =
+            trust.lacks_usage.then_some(Trust::USAGE_RULE).or(trust.problem.as_deref())
+        {
+            let message = format!(
+                "with its present files, node {id} could make no new connection: {problem}"
+            );
             let action = "restart no node, and replace its certificate; it reloads the file";
             found.problem("certificate_untrusted", Some(id), message, action);
         }

@@ -11,6 +11,7 @@
 //! A user without a password therefore admits only local clients, and those with a certificate.
 
 use raftkv_base::limits;
+use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::types::{ClientId, Instant, LogIndex};
 use raftkv_commands::error::CommandError;
 use raftkv_commands::server::connection::ReadMode;
@@ -383,12 +384,13 @@ fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
     let is_active = client.reading + client.writing > 0
         || client.blocked_on().is_some()
         || backend.subscriptions.is_listener(id);
-    // The next HTTP request logs in again, perhaps with another password.
+    // The next HTTP request logs in again, and one with an unconfirmed login gets its own refusal.
     let has_removed_password = client.credentials.as_ref().is_some_and(|it| {
         matches!(client.login, Login::User(_))
             && !it.is_certificate()
-            && (is_active || !client.is_http)
+            && (!client.is_http || is_active && client.unconfirmed_proof().is_none())
             && verify_any(backend, id, &it.candidates).is_none()
+            && !is_on(Mutation::LoginIsNotConfirmed)
     });
     let has_outdated_login = client.credentials.as_ref().is_some_and(|it| {
         it.is_certificate() && !backend.config.tls.certificate_login

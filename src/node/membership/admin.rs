@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_base::limits;
-use raftkv_base::types::{Boot, Instant, LogIndex, ServerId, Term};
+use raftkv_base::types::{Boot, Instant, Lineage, LogIndex, ServerId, Term};
 use raftkv_commands::error::CommandError;
 use raftkv_commands::server::{clients, membership};
 use raftkv_config::{Readmit, Settings};
@@ -493,6 +493,9 @@ impl Members {
         if let AdminRequest::Pause { ms } = admin.request {
             return Ok(replica.log_pause(now, ms).map_or(Stage::Waiting, Stage::Pausing));
         }
+        if let AdminRequest::Fence { successor } = admin.request {
+            return Ok(fence_paused(replica, now, successor));
+        }
         if admin.dry_run {
             return Ok(Stage::Finished(self.dry_run(replica, now, &admin.request)));
         }
@@ -603,7 +606,9 @@ impl Members {
                 }
                 Ok(Change::Move { id: *id, addresses })
             }
-            AdminRequest::Transfer { .. } | AdminRequest::Pause { .. } => {
+            AdminRequest::Transfer { .. }
+            | AdminRequest::Pause { .. }
+            | AdminRequest::Fence { .. } => {
                 unreachable!("it changes no membership")
             }
         }
@@ -631,8 +636,25 @@ impl Members {
     }
 }
 
+/// Logs the entry by which a cluster fences itself, and waits for its effect.
+fn fence_paused(replica: &mut Replica, now: Instant, successor: Lineage) -> Stage {
+    let store = replica.outline();
+    if store.fenced_for().is_some() {
+        Stage::Finished(Answer::Done)
+    } else if store.unfenced_from() == Some(successor) {
+        let text = "ERR this fence was lifted before; send CLIENT UNPAUSE, and then repeat it";
+        Stage::Finished(Answer::Refused(text.to_owned()))
+    } else {
+        replica.log_fence(now, successor);
+        Stage::Waiting
+    }
+}
+
 fn parse(args: Args<'_>) -> Result<Admin, CommandError> {
     let is = |at, word: &[u8]| args.get(at).is_some_and(|it| it.eq_ignore_ascii_case(word));
+    if let Some((_, Some(successor))) = is(1, b"fence").then(|| fence::parse(args).ok()).flatten() {
+        return Ok(Admin { request: AdminRequest::Fence { successor }, dry_run: false });
+    }
     if !is(0, b"client") {
         return membership::parse(args);
     }

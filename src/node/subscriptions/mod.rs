@@ -8,6 +8,7 @@ mod backlogs;
 mod catch_up;
 mod changes;
 mod events;
+mod messages;
 mod monitors;
 mod patterns;
 mod peers;
@@ -492,7 +493,8 @@ impl Subscriptions {
         if self.watches.of_client(id) >= most {
             return Err(format!("ERR too many watches for this client (at most {most})").into());
         }
-        match self.watches.begin(now, id, &[&[database], watch.prefix].concat(), after) {
+        let prefix = [&[database], watch.prefix].concat();
+        match self.watches.begin(now, id, &prefix, (after, watch.shows_commits)) {
             true => Ok(Reply::Integer(after.signed())),
             false => Err(format!("ERR too many watches on this node (at most {mib} MiB)").into()),
         }

@@ -10,7 +10,7 @@ use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_base::testing::recount;
 use raftkv_base::types::{ClientId, Instant, Revision};
-use raftkv_kv::commands::server::watches::{change_reply, compacted_error};
+use raftkv_kv::commands::server::watches::{change_reply, commit_reply, compacted_error};
 use raftkv_kv::state::history::{ChangeKind, History, Position};
 use raftkv_kv::state::store::Store;
 use raftkv_proto::reply::Reply;
@@ -28,6 +28,8 @@ pub(crate) struct Read {
     pub(crate) count: usize,
     /// Whether it waits if there is no change.
     pub(crate) blocks: bool,
+    /// With `COMMITS`, the revision of the last change that it has. The next commit cannot precede it.
+    pub(crate) last_change: Option<Revision>,
 }
 
 /// The unanswered reads of this node's clients. A connection has at most one.
@@ -41,6 +43,8 @@ pub(crate) struct Reads {
     lengths: BTreeMap<usize, usize>,
     /// No change up to this revision and position concerns a waiting read.
     scanned: (Revision, Position),
+    /// The last commit when the waiting reads were last examined.
+    commit: Revision,
     /// Until when the next read of an answered client is expected.
     expected_until: Option<Instant>,
 }
@@ -55,23 +59,46 @@ impl Read {
     fn advance(&mut self, store: &Store, budget: &mut usize) -> Option<(Vec<Reply>, bool)> {
         let history = store.history();
         let mut position = history.after_revision(self.after)?;
-        let (mut changes, mut bytes) = (Vec::new(), 0);
-        while *budget > 0 && changes.len() < self.count && bytes < scaled(limits::WATCH_SLICE_BYTES)
-        {
-            let Some((change, detail)) = history.next_detailed(&mut position) else {
-                self.after = self.after.max(store.revision());
-                return Some((changes, true));
-            };
+        let (mut changes, mut count, mut bytes) = (Vec::new(), 0, 0);
+        // Whether the client may have changes that no commit has followed.
+        let mut is_open = false;
+        while let Some((change, detail)) = history.next_detailed(&mut position) {
+            if let Some(last) = self.last_change.filter(|_| change.kind != ChangeKind::Message) {
+                if detail.after_commit < last {
+                    is_open = true;
+                } else if std::mem::take(&mut is_open) {
+                    changes.push(commit_reply(detail.after_commit));
+                    self.after = self.after.max(detail.after_commit);
+                }
+            }
+            let is_wanted = concerns(&self.prefix, &change, detail);
+            let is_full = count == self.count || bytes >= scaled(limits::WATCH_SLICE_BYTES);
+            if *budget == 0 || is_full && (is_wanted || !is_open) {
+                return Some((changes, false));
+            }
             let mut cost = limits::WATCH_BYTES + change.key.len();
-            if concerns(&self.prefix, &change, detail) {
+            if is_wanted {
                 cost += change.value.len();
-                bytes += cost;
+                (count, bytes) = (count + 1, bytes + cost);
                 changes.push(change_reply(&change, detail));
+                self.last_change = self.last_change.and(Some(change.revision));
+                is_open = self.last_change.is_some();
             }
             *budget = budget.saturating_sub(cost);
             self.after = self.after.max(change.revision);
         }
-        Some((changes, false))
+        self.after = self.after.max(store.revision());
+        let commit = history.last_commit(store.revision());
+        if self.last_change.is_some_and(|last| last <= commit)
+            && (is_open || !changes.is_empty() || !self.blocks)
+        {
+            // This commit replaces an earlier one that no change has followed.
+            changes.pop_if(|_| !is_open);
+            changes.push(commit_reply(commit));
+            // A read from a later revision would start with a commit, and so would not wait.
+            self.after = commit.max(history.floor());
+        }
+        Some((changes, true))
     }
 }
 
@@ -115,10 +142,13 @@ impl Reads {
     /// Removes a read, and returns a reply with the revision that it has reached.
     pub(crate) fn end(&mut self, client: ClientId) -> Option<Reply> {
         self.by_client.get(&client)?;
-        if !self.stop_waiting(client) {
+        let was_waiting = self.stop_waiting(client);
+        if !was_waiting {
             self.due.retain(|it| *it != client);
         }
-        self.by_client.remove(&client).map(|read| reply(read.after, Vec::new()))
+        let read = self.by_client.remove(&client)?;
+        let is_whole = was_waiting && read.last_change.is_some_and(|last| last <= self.commit);
+        Some(reply(read.after, Vec::from_iter(is_whole.then(|| commit_reply(self.commit)))))
     }
 
     /// Returns whether the read was waiting.
@@ -184,6 +214,7 @@ impl Reads {
         self.expected_until = Some(now.after(limits::NEXT_READ_WAIT));
         self.scan(store.history());
         self.scanned = (store.revision(), store.history().end());
+        self.commit = store.history().last_commit(store.revision());
         let (mut replies, mut budget) = (Vec::new(), scaled(limits::WATCH_CATCH_UP_BYTES));
         while budget > 0
             && let Some(client) = self.due.pop_front()

@@ -6,25 +6,27 @@
 //! and delays no other client.
 //!
 //! A large value makes its watchers lag, and is sent in a push of its own that they share.
+//!
+//! A watcher that has asked for commits is live only while a commit has followed its last change.
 
-use std::cell::OnceCell;
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::testing::{recount, steps};
 use raftkv_base::types::{ClientId, Instant, Revision};
 use raftkv_commands::server::watches::{as_arrays, push_compacted};
-use raftkv_kv::commands::server::watches::{push_change, push_progress, push_update};
+use raftkv_kv::commands::server::watches::{push_change, push_progress};
 use raftkv_kv::state::history::{Change, ChangeKind, Detail, History, Position};
 use raftkv_proto::reply::Protocol;
 
 use super::backlogs::{Backlogs, Saved};
 use super::catch_up::{Prefix, Queue};
+use super::messages::Messages;
 use super::shared_scan::SharedScan;
 use crate::clients::Clients;
 use crate::effect::Effect;
@@ -36,6 +38,8 @@ pub(super) const SEARCH_BYTES: usize = limits::HISTORY_CHUNK_BYTES / 32;
 #[derive(Default, Debug)]
 struct Group {
     members: BTreeMap<ClientId, Pace>,
+    /// The members that want commits, each with its last revision until a commit has followed that.
+    committing: BTreeMap<ClientId, Option<Revision>>,
     /// Whether anything was sent since the last progress marks.
     was_notified: bool,
 }
@@ -92,55 +96,6 @@ pub(crate) struct Watches {
     marks_at: Option<Instant>,
     /// The prefix at which marks resume, if the last turn ran out of budget.
     marks_from: Option<Prefix>,
-}
-
-/// The encoded messages for one prefix, concatenated.
-#[derive(Default, Debug)]
-struct Messages {
-    bytes: Vec<u8>,
-    starts: Vec<usize>,
-    /// A change with a large value is missing from them.
-    lacks_large: bool,
-    /// The messages in each protocol, encoded once on first use.
-    encoded: [OnceCell<Bytes>; 2],
-}
-
-impl Messages {
-    /// The single event that `push` encodes.
-    fn event(push: fn(&mut Vec<u8>, &[u8], Revision), prefix: &[u8], revision: Revision) -> Self {
-        let mut bytes = Vec::new();
-        push(&mut bytes, &prefix[1..], revision);
-        Messages { bytes, starts: vec![0], ..Messages::default() }
-    }
-
-    /// Appends a message, and returns its size.
-    fn add(&mut self, prefix: &[u8], change: &Change<'_>, detail: Detail) -> usize {
-        if detail.is_large {
-            self.lacks_large = true;
-            return 0;
-        }
-        let start = self.bytes.len();
-        self.starts.push(start);
-        let push = if detail.is_special && change.kind == ChangeKind::Set {
-            push_update
-        } else {
-            push_change
-        };
-        push(&mut self.bytes, &prefix[1..], change);
-        self.bytes.len() - start
-    }
-
-    /// No message may be added after this.
-    fn in_protocol(&self, protocol: Protocol) -> Bytes {
-        let encode = || {
-            let mut bytes = self.bytes.clone();
-            if protocol == Protocol::Resp2 {
-                as_arrays(&mut bytes, &self.starts);
-            }
-            Bytes::from(bytes)
-        };
-        self.encoded[protocol as usize].get_or_init(encode).clone()
-    }
 }
 
 /// The size that a prefix counts towards the limit on watches.
@@ -243,7 +198,7 @@ impl Watches {
         now: Instant,
         client: ClientId,
         prefix: &[u8],
-        after: Revision,
+        (after, shows_commits): (Revision, bool),
     ) -> bool {
         while self.bytes + watch_bytes(prefix) > limits::WATCHES_BYTES {
             if self.remove_ended(None).is_none() {
@@ -263,6 +218,7 @@ impl Watches {
         let place = Some(self.queue.push(client, prefix.into()));
         self.queue.note_lagging(client);
         group.members.insert(client, Pace::Lagging { after, position: None, place });
+        group.committing.extend(shows_commits.then_some((client, Some(after))));
         self.of_clients.entry(client).or_default().insert(prefix.into());
         self.bytes += watch_bytes(prefix);
         self.marks_at.get_or_insert(now.after(limits::WATCH_MARK_INTERVAL));
@@ -293,6 +249,7 @@ impl Watches {
     fn remove(&mut self, client: ClientId, prefix: &[u8]) {
         steps::count();
         let group = self.groups.get_mut(prefix).expect("each watch is in its prefix's group");
+        group.committing.remove(&client);
         if let Some(Pace::Lagging { place, .. }) = group.members.remove(&client) {
             place.inspect(|place| self.queue.remove(*place));
             self.queue.note_done(client, prefix);
@@ -382,7 +339,7 @@ impl Watches {
         effects: &mut Vec<Effect>,
     ) {
         match history.has(from) {
-            true => self.deliver_live(history, from, delivered, clients, effects),
+            true => self.deliver_live(history, from, (delivered, revision), clients, effects),
             // The history may have dropped this turn's first changes.
             false => self.reset(delivered),
         }
@@ -393,7 +350,12 @@ impl Watches {
                 *place = Some(self.queue.push(client, prefix));
             }
         }
-        self.deliver_lagging((history, saved_after), clients, effects);
+        self.deliver_lagging(
+            (history, saved_after),
+            history.last_commit(revision),
+            clients,
+            effects,
+        );
         self.has_more |= self.must_requeue || self.requeue_from.is_some() || self.queue.can_wake();
         for prefix in std::mem::take(&mut self.advanced) {
             let floor = self.backlogs.floor(&prefix).max(saved_after);
@@ -405,7 +367,7 @@ impl Watches {
         &mut self,
         history: &History,
         from: Position,
-        delivered: Revision,
+        (delivered, revision): (Revision, Revision),
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
@@ -450,8 +412,9 @@ impl Watches {
             return self.reset(delivered);
         }
         let mut budget = scaled(limits::PUBLISH_TURN_BYTES);
+        let span = (delivered, history.last_commit(revision));
         for (prefix, messages) in outgoing {
-            self.deliver_group(&prefix, &messages, delivered, &mut budget, clients, effects);
+            self.deliver_group(&prefix, &messages, span, &mut budget, clients, effects);
         }
     }
 
@@ -459,7 +422,7 @@ impl Watches {
         &mut self,
         prefix: &[u8],
         messages: &Messages,
-        delivered: Revision,
+        (delivered, commit): (Revision, Revision),
         budget: &mut usize,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
@@ -468,16 +431,25 @@ impl Watches {
         group.was_notified = true;
         let is_slice =
             messages.bytes.len() <= scaled(limits::WATCH_SLICE_BYTES) && !messages.lacks_large;
+        let committed = LazyCell::new(|| {
+            let mut open = None;
+            let all = messages.with_commits(prefix, &mut open, Some(commit));
+            open.is_none().then_some(all)
+        });
         for (client, pace) in &mut group.members {
             if *pace != Pace::Live || has_ended(&self.ended, *client, prefix) {
                 continue;
             }
-            match clients.pushes_in(*client) {
-                Some(protocol) if is_slice && *budget > 0 => {
+            let own = match group.committing.contains_key(client) {
+                true => committed.as_ref(),
+                false => Some(messages),
+            };
+            match (clients.pushes_in(*client), own) {
+                (Some(protocol), Some(messages)) if is_slice && *budget > 0 => {
                     *budget = budget.saturating_sub(limits::WATCH_BYTES + messages.bytes.len());
                     clients.push(*client, messages.in_protocol(protocol), effects);
                 }
-                takes => {
+                (takes, _) => {
                     // A client with nothing unsent is blocked only by other clients, so no drain
                     // event will requeue it.
                     let waits = takes.is_none() && clients.has_unsent_pushes(*client);
@@ -495,6 +467,7 @@ impl Watches {
     fn deliver_lagging(
         &mut self,
         (history, saved_after): (&History, Revision),
+        commit: Revision,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
@@ -557,7 +530,7 @@ impl Watches {
                 cost += shared.insert(SharedScan::new(history, next, position)).cost;
             }
             let scan = shared.as_ref().filter(|scan| scan.after == *after);
-            let (outgoing, large) = match (&mut *position, scan) {
+            let (mut outgoing, large) = match (&mut *position, scan) {
                 (Some(_), Some(scan)) => {
                     let mut own = scan.changes_of(&prefix).into_iter();
                     let (outgoing, large) = read_slice(|_| own.next(), &prefix, after, &mut budget);
@@ -583,11 +556,17 @@ impl Watches {
             if self.backlogs.has_changes(&prefix) {
                 self.advanced.insert(prefix.clone());
             }
+            let is_at_end = position.is_some_and(|next| next >= history.end());
+            let mut open = group.committing.get_mut(&client);
+            if let Some(open) = &mut open {
+                let next = large.map(|(_, it)| it.after_commit).or(is_at_end.then_some(commit));
+                outgoing = outgoing.with_commits(&prefix, open, next);
+            }
             if !outgoing.bytes.is_empty() {
                 group.was_notified = true;
                 clients.push(client, outgoing.in_protocol(protocol), effects);
             }
-            if let Some(change) = large {
+            if let Some((change, _)) = large {
                 let Some(value) = history.large_value(&change) else {
                     // The progress event lets a proxy ask other nodes for exactly this change.
                     let floor = history.floor().max(change.revision);
@@ -605,13 +584,15 @@ impl Watches {
                 let may_add = *has_memory.get_or_insert_with(|| clients.has_large_push_capacity());
                 if send_large(client, protocol, &prefix, &change, may_add, clients, effects) {
                     *after = change.revision;
+                    open.into_iter().for_each(|open| *open = Some(change.revision));
                     budget = 0;
                     group.was_notified = true;
                     self.has_more = true;
                 }
                 (*position, *place) = (None, Some(self.queue.push(client, prefix)));
-            } else if position.is_none_or(|next| next < history.end()) {
-                self.has_more = true;
+            } else if !is_at_end || open.is_some_and(|open| open.is_some()) {
+                // At the end of the history, only another entry can bring the commit.
+                self.has_more |= !is_at_end;
                 *place = Some(self.queue.push(client, prefix));
             } else {
                 *pace = Pace::Live;
@@ -718,6 +699,8 @@ impl Watches {
             count += prefixes.len();
             bytes += prefixes.iter().map(|prefix| watch_bytes(prefix)).sum::<usize>();
         }
+        let has_others = |it: &Group| it.committing.keys().any(|id| !it.members.contains_key(id));
+        recount::holds("only watches await commits", !self.groups.values().any(has_others));
         let members = self.groups.values().map(|group| group.members.len()).sum();
         recount::same("the number of watches", members, count);
         recount::same("the size of the watches", self.bytes, bytes);
@@ -769,7 +752,7 @@ fn read_slice<'a>(
     prefix: &[u8],
     after: &mut Revision,
     budget: &mut usize,
-) -> (Messages, Option<Change<'a>>) {
+) -> (Messages, Option<(Change<'a>, Detail)>) {
     let mut messages = Messages::default();
     while *budget > 0 && messages.bytes.len() < scaled(limits::WATCH_SLICE_BYTES) {
         let Some((change, detail)) = next(*after) else {
@@ -779,7 +762,7 @@ fn read_slice<'a>(
         if concerns(prefix, &change, detail) && change.revision > *after {
             if detail.is_large {
                 *after = change.revision.prev();
-                return (messages, Some(change));
+                return (messages, Some((change, detail)));
             }
             messages.add(prefix, &change, detail);
             *budget = budget.saturating_sub(change.value.len());
@@ -791,6 +774,7 @@ fn read_slice<'a>(
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use raftkv_kv::state::store::Store;
 
     use super::*;
@@ -801,7 +785,7 @@ mod tests {
         let (mut watches, mut store, zero) = (Watches::default(), Store::new(), Revision::ZERO);
         let ids = [0, 1, 2].map(|slot| clients.arrive_at(slot));
         for (id, prefix) in ids.into_iter().zip([b"\0a", b"\0b", b"\0b"]) {
-            assert!(watches.begin(Instant::ZERO, id, prefix, zero));
+            assert!(watches.begin(Instant::ZERO, id, prefix, (zero, false)));
         }
         let (mut from, mut delivered) = (store.history().end(), zero);
         let mut feed = |store: &Store, clients: &mut Clients| {
@@ -857,7 +841,7 @@ mod tests {
                 clients.push_large(ids[reader], &push, 0, &mut effects);
             }
             let (mut watches, mut store, zero) = (Watches::default(), Store::new(), Revision::ZERO);
-            assert!(watches.begin(Instant::ZERO, ids[0], b"\0k", zero));
+            assert!(watches.begin(Instant::ZERO, ids[0], b"\0k", (zero, false)));
             let from = store.history().end();
             store.set(b"k", &value, None);
             let history = (store.history(), zero);
@@ -878,7 +862,7 @@ mod tests {
         let count = 2 * limits::WATCH_MARKS + 1;
         for number in 0..count {
             let prefix = format!("{number:05}");
-            assert!(watches.begin(Instant::ZERO, client, prefix.as_bytes(), revision));
+            assert!(watches.begin(Instant::ZERO, client, prefix.as_bytes(), (revision, false)));
         }
         loop {
             let (end, history) = (history.end(), (history, Revision::ZERO));
@@ -908,7 +892,7 @@ mod tests {
         let client = clients.arrive_at(0);
         let mut watches = Watches::default();
         for prefix in [b"a", b"b", b"c", b"b"] {
-            assert!(watches.begin(Instant::ZERO, client, prefix, Revision::ZERO));
+            assert!(watches.begin(Instant::ZERO, client, prefix, (Revision::ZERO, false)));
         }
         let waiting = |watches: &Watches| -> Vec<u8> {
             watches.queue.ready_prefixes().map(|prefix| prefix[0]).collect()
@@ -933,7 +917,7 @@ mod tests {
         let (history, revision) = (store.history(), store.revision());
 
         let mut watches = Watches::default();
-        assert!(watches.begin(Instant::ZERO, client, b"\0k", Revision::ZERO));
+        assert!(watches.begin(Instant::ZERO, client, b"\0k", (Revision::ZERO, false)));
         let end = history.end();
         watches.feed(
             (history, Revision::ZERO),
@@ -955,7 +939,12 @@ mod tests {
         let (client, store, mut watches) = (clients.arrive_at(0), Store::new(), Watches::default());
         let (history, zero) = (store.history(), Revision::ZERO);
         for number in 0..=limits::WOKEN_WATCHES {
-            assert!(watches.begin(Instant::ZERO, client, format!("{number:05}").as_bytes(), zero));
+            assert!(watches.begin(
+                Instant::ZERO,
+                client,
+                format!("{number:05}").as_bytes(),
+                (zero, false)
+            ));
             if number == 0 {
                 watches.feed(
                     (history, zero),
@@ -989,7 +978,7 @@ mod tests {
 
         // 2. Another client watches. It has nothing unsent, so it gets no drain event.
         let (mut watches, mut store) = (Watches::default(), Store::new());
-        assert!(watches.begin(Instant::ZERO, watcher, b"\0k", store.revision()));
+        assert!(watches.begin(Instant::ZERO, watcher, b"\0k", (store.revision(), false)));
         let mut feed = |clients: &mut Clients| {
             let (position, delivered) = (store.history().end(), store.revision());
             store.set(b"key", b"value", None);

@@ -199,6 +199,8 @@ fn a_failover_does_not_restart_the_timeout_of_a_blocked_client() {
     }
 }
 
+const INVALIDATE_A: &str = ">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n";
+
 #[test]
 fn a_tracking_client_that_cannot_be_resumed_is_closed_in_time() {
     let mut network = Network::new();
@@ -206,7 +208,7 @@ fn a_tracking_client_that_cannot_be_resumed_is_closed_in_time() {
     network.refuse_connections(2 * TIMEOUT);
     network.reset_links();
     let since = network.server.now;
-    assert_eq!(network.receive(2), [INVALIDATE_ALL]);
+    assert_eq!(network.receive(3), [INVALIDATE_ALL, INVALIDATE_A]);
     assert_eq!(network.client, None);
     let waited = network.server.now.since(since);
     assert!((2500..3000).contains(&waited.as_millis()), "{waited:?}");
@@ -218,9 +220,9 @@ fn a_tracking_client_waits_while_a_usable_node_delays_its_set_up() {
     call(&mut network, &["HELLO 3", "CLIENT TRACKING ON", "GET a"]);
     network.server.operate("CLIENT PAUSE 12000");
     network.reset_links();
-    assert_eq!(network.receive(2), [INVALIDATE_ALL; 2]);
+    assert_eq!(network.receive(3), [INVALIDATE_ALL, INVALIDATE_A, INVALIDATE_ALL]);
     assert!(network.server.now > Instant::ZERO.after(3 * TIMEOUT), "the set-up was not delayed");
     call(&mut network, &["GET a"]);
     network.server.operate("SET a 1");
-    assert_eq!(network.receive(1), [">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n"]);
+    assert_eq!(network.receive(1), [INVALIDATE_A]);
 }

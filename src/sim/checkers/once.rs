@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftkv_base::limits;
-use raftkv_base::types::{BatchSeq, Boot, CommandSet, LogIndex, ServerId};
+use raftkv_base::types::{BatchSeq, Boot, CommandSet, LogIndex, Revision, ServerId};
 use raftkv_commands::versions;
 use raftkv_kv::machine::StateMachine;
 use raftkv_kv::state::history::ChangeKind;
@@ -35,6 +35,8 @@ pub(super) struct ReferenceStore {
     pub(super) log: Vec<(Entry, bool, Omitted)>,
     /// The published messages in order: the entry, the channel and the payload of each.
     pub(super) messages: Vec<(LogIndex, Vec<u8>, Vec<u8>)>,
+    /// The revisions before and after each command that has used several.
+    spans: BTreeMap<Revision, Revision>,
     /// The hash of the contents at each entry that starts a comparison.
     pub(super) hashes: BTreeMap<LogIndex, u64>,
     pub(super) evictions: super::evictions::EvictionCheck,
@@ -51,6 +53,7 @@ impl ReferenceStore {
             had_space: true,
             log: Vec::new(),
             messages: Vec::new(),
+            spans: BTreeMap::new(),
             hashes: BTreeMap::new(),
             evictions: Default::default(),
         }
@@ -62,6 +65,11 @@ impl ReferenceStore {
 
     pub(crate) fn store(&self) -> &Store {
         self.machine.store()
+    }
+
+    /// Whether a command was running at this revision.
+    pub(crate) fn is_inside_command(&self, revision: Revision) -> bool {
+        self.spans.range(..revision).next_back().is_some_and(|(_, after)| revision < *after)
     }
 
     /// The digest of the store after [`last_applied`](Self::last_applied).
@@ -138,7 +146,10 @@ impl ReferenceStore {
         self.machine.history_mut().bound(limits::HISTORY_BYTES);
         self.machine.history_mut().bound_large(usize::MAX);
         let mut position = self.store().history().end();
+        let before = self.store().revision();
         self.machine.execute(command);
+        let after = self.store().revision();
+        self.spans.extend((after > before.next()).then_some((before, after)));
         while let Some((change, detail)) =
             self.machine.store().history().next_detailed(&mut position)
         {

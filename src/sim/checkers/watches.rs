@@ -3,6 +3,9 @@
 //!
 //! etcd's robustness tests check the same property. Each notification is compared, field by field,
 //! with the history of the reference store ([`super::once`]).
+//!
+//! *watch-atomic*: no commit event lies inside a command, transaction or script, so the changes before
+//! one give a state that the store has had.
 
 use raftkv_base::types::Revision;
 use raftkv_kv::commands::server::watches::push_change;
@@ -79,7 +82,9 @@ impl Checkers {
                 );
                 None
             }
-            b"progress" => {
+            b"progress" | b"commit" => {
+                let is_inside = event == b"commit" && self.once.is_inside_command(revision_seen);
+                assert!(!is_inside, "watch-atomic: a commit at {revision_seen} splits a command");
                 let skips =
                     expected.flatten().is_some_and(|(revision, _)| revision <= revision_seen);
                 assert!(

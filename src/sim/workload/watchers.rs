@@ -91,21 +91,16 @@ impl Watcher {
         if self.stage == Stage::Introduced {
             push_command(&[b"HELLO", b"3"]);
         }
-        match self.revision_seen {
-            None => push_command(&[b"KWATCH", self.prefix]),
-            Some(revision_seen) if self.reads => {
-                let after = revision_seen.0.to_string();
-                push_command(
-                    &[&[b"KREAD", self.prefix, after.as_bytes()], &READ_OPTIONS[..]].concat(),
-                )
+        let after = self.revision_seen.map(|revision| revision.0.to_string());
+        let mut words: Vec<&[u8]> = match &after {
+            None => vec![b"KWATCH", self.prefix],
+            Some(after) if self.reads => {
+                [&[b"KREAD", self.prefix, after.as_bytes()], &READ_OPTIONS[..]].concat()
             }
-            Some(revision_seen) => push_command(&[
-                b"KWATCH",
-                self.prefix,
-                b"FROM",
-                revision_seen.0.to_string().as_bytes(),
-            ]),
-        }
+            Some(after) => vec![b"KWATCH", self.prefix, b"FROM", after.as_bytes()],
+        };
+        words.extend((!self.watches.is_multiple_of(3)).then_some(&b"COMMITS"[..]));
+        push_command(&words);
         out.into()
     }
 

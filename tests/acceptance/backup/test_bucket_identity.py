@@ -47,6 +47,7 @@ FILES = {
     "misindented": "[default]\nregion = eu-west-1\n  aws_access_key_id = a\n",
     "unrelated": f"[profile o'neil]\nnote = two\n  lines\n[default]\n{KEYS.format('unrelated')}",
     "empty": f"[default]\n{KEYS.format('')}[profile process]\ncredential_process =\n",
+    "only-secret": "[default]\naws_secret_access_key = secret\n",
     "inherited": f"[DEFAULT]\n{KEYS.format('inherited')}[default]\n",
     "boto": f"[Credentials]\n{KEYS.format('boto')}",
     "process.json": json.dumps({"Version": 1, "AccessKeyId": "process", "SecretAccessKey": "secret"}),
@@ -93,8 +94,9 @@ FAILURES = [
     ({CONTAINER: "/403"}, "403"),
     ({CONTAINER: "/503"}, "503"),
     ({"AWS_WEB_IDENTITY_TOKEN_FILE": "default"}, "AWS_ROLE_ARN"),
-    ({FILE: "missing"}, "missing"),
-    ({"AWS_CONFIG_FILE": "missing"}, "missing"),
+    ({FILE: "./missing"}, "missing"),
+    ({"AWS_CONFIG_FILE": "./missing"}, "missing"),
+    ({"AWS_CONFIG_FILE": "only-secret"}, "incomplete"),
 ]
 
 
@@ -175,6 +177,20 @@ def test_empty_credentials_never_become_the_machines(sources, profile):
 
 
 @ONE_STORE
+@pytest.mark.parametrize(
+    ("name", "others"),
+    [
+        (FILE, {}),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", {"AWS_ROLE_ARN": "arn:aws:iam::123456789012:role/backup"}),
+        ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", {CONTAINER: "/200"}),
+    ],
+)
+def test_secret_in_the_place_of_a_file_name_is_not_printed(sources, name, others):
+    message = sources.inspect(others | {name: "MarkerSecret0123"})
+    assert name in message and "MarkerSecret" not in message
+
+
+@ONE_STORE
 def test_instance_credentials_are_used_after_their_date(sources):
     sources.expiration = "2020-01-01T00:00:00Z"
     assert "NoSuchBucket" in sources.inspect({})
@@ -186,8 +202,8 @@ def test_instance_credentials_are_used_after_their_date(sources):
 def test_failing_source_is_named_and_nothing_is_signed(sources, variables, cause):
     assert cause in sources.inspect(variables)
     assert not sources.signers and not sources.requests["latest"]
-    if cause == "missing":
-        # botocore ignores a file that it cannot read, and so takes the machine's role.
+    if cause in ("missing", "incomplete"):
+        # botocore ignores a file that it cannot read, or a secret without its ID, and so takes the machine's role.
         assert sources.key_of_botocore() == "machine"
     else:
         with pytest.raises(BotoCoreError):

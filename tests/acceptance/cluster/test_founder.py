@@ -172,6 +172,8 @@ def test_initial_members_do_not_bootstrap_without_the_later_ones(new_cluster, in
     founders, added = grow_past_the_files(new_cluster, initial)
     for node in founders:
         shutil.rmtree(node.data)
+        # A new disk may have another path.
+        node.data = node.data.with_name(f"new-disk-{node.id}")
         node.start()
     assert_never_serves(founders, "LOADING", 2 * BOOTSTRAP_S)
     if way_out == "override":

@@ -3,7 +3,7 @@
 import pytest
 from client_proxy import Proxy
 from faults import Network
-from harness import BIN, LONG_REQUESTS, ReplyError, encode, paused, wait_for
+from harness import BIN, ReplyError, encode, paused
 from keyspace import run
 
 NAME = "notify-keyspace-events"
@@ -49,7 +49,7 @@ def test_setting_outlasts_a_flush_a_snapshot_and_a_restore(new_cluster, tmp_path
 
 def test_setting_adds_to_each_nodes_own_and_other_settings_stay_local(new_cluster):
     cluster = new_cluster(3, {"client.notify_keyspace_events": "Kl"})
-    first, second, third = cluster.nodes
+    first, second, _ = cluster.nodes
     cluster.start()
     first.call("CONFIG", "SET", "slowlog-max-len", 7, NAME, "Ex")
     assert settings(cluster) == ["lxKE"] * 3

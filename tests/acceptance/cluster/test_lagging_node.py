@@ -97,14 +97,15 @@ def test_nothing_runs_with_revoked_rights(nodes, before, change, login):
         assert {*first, *second} <= permitted
 
 
-def test_established_login_survives_the_removal_of_its_password(nodes):
+def test_established_login_ends_with_the_removal_of_its_password(nodes):
     nodes[0].call(*ALICE)
     alice = nodes[2].connect("alice", "first")
     # The login is confirmed within a round trip, although its connection stays idle.
     connected(nodes[2])
     nodes[0].call(*ALICE[:3], "<first", ">second")
     connected(nodes[2])
-    assert alice.call("SET", "k", 1) == "OK"
+    with pytest.raises(ConnectionError):
+        alice.call("SET", "k", 1)
 
 
 def test_login_during_an_outage_is_confirmed_afterwards(nodes):
@@ -116,9 +117,11 @@ def test_login_during_an_outage_is_confirmed_afterwards(nodes):
         alice = nodes[2].connect("alice", "first")
     nodes[2].wait_healthy()
     connected(nodes[2])
+    assert wait_for("a write", lambda: alice.call("SET", "k", 1)) == "OK"
     wait_for("a new password", lambda: nodes[0].call(*ALICE[:3], "resetpass", ">second"))
     connected(nodes[2])
-    assert alice.call("SET", "k", 1) == "OK"
+    with pytest.raises(ConnectionError):
+        alice.call("SET", "k", 1)
 
 
 def test_write_that_is_pipelined_after_a_login_runs_although_its_client_has_left(nodes):

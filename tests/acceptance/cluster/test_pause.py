@@ -6,6 +6,7 @@ import pytest
 import requests
 from client_proxy import Proxy
 from harness import TIMEOUT_S, ReplyError, encode
+from lineages import fenced_for, lineage
 
 LONG_MS = 600_000
 
@@ -35,6 +36,24 @@ def test_pause_of_one_node_leaves_the_others(new_cluster):
     assert isinstance(result, ReplyError)
     with pytest.raises(ReplyError):
         second.call("CLIENT", "PAUSE", LONG_MS, "WRITE", "NODE", 1)
+
+
+def test_paused_cluster_can_be_fenced_before_its_held_writes_run(new_cluster):
+    leader, follower, _ = new_cluster(3).start().leader_first()
+    assert follower.call("CLIENT", "PAUSE", LONG_MS, "WRITE") == "OK"
+    follower.call("GET", "n")
+    writer, successor = follower.connect(), "5c00000000000001"
+    writer.sendall(encode(("INCR", "n")))
+    assert follower.call("RAFT", "FENCE", lineage(follower), successor) == "OK"
+    assert fenced_for(leader) == successor
+    leader.call("CLIENT", "UNPAUSE")
+    assert "fenced" in str(writer.read())
+
+
+def test_unpause_in_a_transaction_is_refused_even_by_a_node_that_knows_no_pause(new_cluster):
+    node = new_cluster(3).start().nodes[0]
+    (result,) = node.pipeline(["MULTI"], ["CLIENT", "UNPAUSE"], ["EXEC"])[-1]
+    assert isinstance(result, ReplyError)
 
 
 def test_restore_ignores_a_pause(node, new_cluster, tmp_path):

@@ -29,6 +29,7 @@ VOLATILE = b"idle inactive seen-time active-time radix-tree-keys radix-tree-node
 
 
 SCENARIOS = load_sections("differential_scenarios.txt", lambda line: line.split(" ; "))
+INVALIDATE_ALL = [">", b"invalidate", b"_\r\n"]
 
 
 class TypedConnection(Connection):
@@ -204,6 +205,9 @@ class Servers:
                 pair = second if step.startswith("@2 ") else first
                 replies = [connection.run_step(step.removeprefix("@2 ")) for connection in pair]
                 for ours, theirs in zip(*replies, strict=True):
+                    # The proxy also names the keys, for the libraries that ignore a flush.
+                    if self.proxy and step == "..." and theirs == [INVALIDATE_ALL]:
+                        assert ours.pop() == [">", b"invalidate", ["*", b"a"]]
                     if (ours != theirs) != bool(accepted) or accepted not in repr(ours):
                         yield f"step {number}: {line}\n  raftkv: {ours}\n  Redis:  {theirs}"
 

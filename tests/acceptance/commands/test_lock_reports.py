@@ -46,7 +46,7 @@ def test_every_node_and_the_proxy_show_the_holder_and_all_waiters(new_cluster):
 def test_report_leaves_out_a_hung_node_and_fails_without_a_quorum(new_cluster):
     cluster = new_cluster(3).start()
     leader, first, second = cluster.leader_first()
-    leader.call("SET", "lock:a", "holder", "PX", 600_000)
+    leader.call("ACQUIRE", "lock:a", "holder", 1, "PX", 600_000)
     with paused([first]):
         assert leader.call("LOCKINFO", "lock:a")[1] == b"holder"
         with paused([second]):
@@ -56,7 +56,7 @@ def test_report_leaves_out_a_hung_node_and_fails_without_a_quorum(new_cluster):
             assert stale[1][1] == b"holder"
 
 
-def test_list_has_every_key_that_can_be_a_lock(node):
+def test_full_list_has_every_key_that_can_be_a_lock(node):
     lease = node.call("LEASE", "GRANT", 600_000)
     node.pipeline(
         ("SET", "lock:awaited", "forever"),
@@ -72,7 +72,10 @@ def test_list_has_every_key_that_can_be_a_lock(node):
     )
     with join(node, "waiter", "lock:awaited"):
         wait_for("the waiter", lambda: waiters(node, "lock:awaited"))
-        locks, after = node.call("LOCKLIST", "lock:", 10)
+        locks, after = node.call("LOCKLIST", "lock:", 10, "ALL")
+        known, contended = (node.call("LOCKLIST", "lock:", 10, *it)[0] for it in [(), ["CONTENDED"]])
+    assert [lock[0] for lock in known] == [b"lock:awaited", b"lock:hash", b"lock:shorter"]
+    assert [lock[0] for lock in contended] == [b"lock:awaited"]
     assert after is None
     assert [lock[:2] for lock in locks] == [
         [b"lock:awaited", b"forever"],
@@ -88,9 +91,42 @@ def test_list_has_every_key_that_can_be_a_lock(node):
 def test_cli_lists_more_than_a_page_between_other_keys(node):
     node.call("MSET", *(part for n in range(12_000) for part in (f"k:0:{n}", "plain")))
     keys = sorted(f"k:1:{n}" for n in range(2500))
-    node.pipeline(*(("SET", key, "owner", "PX", 600_000) for key in keys))
-    lines = cli(node, "--json", "locks", "k:").stdout.splitlines()
-    assert [json.loads(line)["key"] for line in lines] == keys
+    node.pipeline(*(("ACQUIRE", key, "owner", 1, "PX", 600_000) for key in keys))
+    with join(node, "waiter", keys[-1]):
+        wait_for("the waiter", lambda: waiters(node, keys[-1]))
+        lines = cli(node, "--json", "locks", "k:").stdout.splitlines()
+        assert node.call("LOCKLIST", "k:1:99", 100)[0][0][0].decode() == keys[-1]
+    assert [json.loads(line)["key"] for line in lines] == keys[-1:] + keys[:-1]
+
+
+def test_session_is_neither_listed_nor_broken_unless_that_is_requested(node):
+    token = node.call("SET", "session", "secret", "PX", 600_000, "REV")
+    assert node.call("LOCKINFO", "session") is None and cli(node, "locks").stdout == ""
+    refused = cli(node, "unlock", "session", token)
+    assert refused.returncode == 1 and "--all" in refused.stderr
+    assert node.call("LOCKINFO", "session", "ALL")[1] == b"secret"
+    assert "secret" in cli(node, "locks", "--all").stdout
+    assert cli(node, "unlock", "--all", "session", token).returncode == 0
+    assert node.call("EXISTS", "session") == 0
+
+
+def test_key_is_a_lock_until_its_value_is_replaced(new_cluster):
+    cluster = new_cluster(1).start()
+    (node,) = cluster.nodes
+
+    def listed():
+        return [lock[0] for lock in node.call("LOCKLIST", "", 10)[0]]
+
+    for key in "abcd":
+        node.call("ACQUIRE", key, "owner", 1, "PX", 600_000)
+    node.pipeline(("PEXPIRE", "a", 700_000), ("SET", "b", "session", "PX", 600_000), ("DEL", "c"))
+    node.call("SET", "c", "session", "PX", 600_000)
+    assert listed() == [b"a", b"d"] and node.call("LEASE", "LIST") == []
+    cluster.restart_from_snapshots()
+    assert listed() == [b"a", b"d"]
+    assert node.call("ACQUIRE", "d", "owner", 1, "PX", 600_000) == node.call("GETREV", "d")[1]
+    node.pipeline(("FLUSHALL",), ("SET", "a", "session", "PX", 600_000))
+    assert listed() == []
 
 
 def test_cli_breaks_only_the_lock_that_it_has_shown(node):

@@ -162,7 +162,8 @@ def test_a_blocked_claim_writes_only_when_it_may_find_something(node, is_paused)
         if is_paused:
             # In one transaction, the entry cannot become claimable before the pause begins.
             deliver = ["XREADGROUP", "GROUP", "g", "other", "STREAMS", "s", ">"]
-            run(node, ["MULTI"], add, deliver, ["CLIENT", "PAUSE", 60_000, "WRITE"], ["EXEC"])
+            pause = ["CLIENT", "PAUSE", 60_000, "WRITE", "NODE", "self"]
+            run(node, ["MULTI"], add, deliver, pause, ["EXEC"])
         index = node.info()["raft_commit_index"]
         time.sleep(2)
         assert node.info()["raft_commit_index"] == index

@@ -13,6 +13,9 @@ def filter_case(context, case):
         return False
     if isinstance(body.get("owner"), str) and len(body["owner"]) in range(257, 1025):
         return False
+    # An empty number counts as absent.
+    if (case.query or {}).get("db") == "":
+        return False
     # The test would wait that long.
     if isinstance(body.get("wait_ms"), int | float) and 100 < body["wait_ms"] <= 3_600_000:
         return False

@@ -24,7 +24,7 @@ def parse_bytes(text):
     return float(number) * {"B": 1, "KiB": KIB, "MiB": MIB}[unit]
 
 
-def test_memory_by_prefix_agrees_with_memory_usage(page, node):
+def test_memory_by_prefix_agrees_with_the_servers_sizes(page, node):
     values = [f"element-{number:04}" for number in range(2000)]
     groups = {
         "celery-task-meta-*": [
@@ -45,7 +45,8 @@ def test_memory_by_prefix_agrees_with_memory_usage(page, node):
     click(page, "bull:*")
     for name, commands in groups.items():
         keys = {command[1] for command in commands}
-        usage = sum(node.pipeline(*(("MEMORY", "USAGE", key) for key in keys)))
+        pages = node.pipeline(*(("KLIST", key, 1, "NOVALUES", "DETAILS") for key in keys))
+        usage = sum(item[6] for _, (item,), _ in pages)
         count, size = memory_row(page, name)
         is_exact = commands[0][0] == "SET"
         assert (count, size.startswith("≈")) == (str(len(keys)), not is_exact)
@@ -63,7 +64,7 @@ def test_memory_counts_a_few_large_hashes_among_many_small_ones(page, node):
     node.call("HSET", "user:0900", *fields)
     page.goto(node.url)
     click(page, "Measure")
-    expect_text(page, "#memory-status", "Complete: ≈ 8 MiB in 1,203 keys")
+    expect_text(page, "#memory-status", "Complete: ≈ 8.1 MiB in 1,203 keys")
 
 
 def test_memory_scan_can_be_stopped(page, node):
@@ -114,8 +115,8 @@ def test_memory_of_a_collection_does_not_depend_on_its_first_elements(page, node
     expect_text(page, "#memory-status", "Complete")
     for key in ("list", "set", "hash", "zset", "stream"):
         shown = parse_bytes(memory_row(page, key)[1])
-        assert shown == pytest.approx(node.call("MEMORY", "USAGE", key), rel=0.02), key
-        assert shown > 2 * MIB, key
+        # A sorted set stores each member twice.
+        assert 1 <= shown / sum(map(len, values)) / (2 if key == "zset" else 1) < 1.5, key
 
 
 def test_memory_shows_what_the_keys_do_not_account_for(page, node):

@@ -63,7 +63,7 @@ def test_lock_passes_to_its_waiter(node):
 
 @pytest.mark.parametrize("ttl_ms", [None, 600_000])
 def test_lease_that_ends_during_the_wait_gets_the_lock_only_if_it_is_created_again(node, ttl_ms):
-    node.call("SET", "jobs/report", "holder", "PX", 600_000)
+    node.call("ACQUIRE", "jobs/report", "holder", 1, "PX", 600_000)
     lease = grant(node)
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(acquire, node, "late", lease, wait_ms=600_000, ttl_ms=ttl_ms)
@@ -75,7 +75,7 @@ def test_lease_that_ends_during_the_wait_gets_the_lock_only_if_it_is_created_aga
 
 @pytest.mark.parametrize("closes_at_once", [False, True])
 def test_client_that_has_gone_leaves_the_queue(node, closes_at_once):
-    node.call("SET", "jobs/report", "holder", "PX", 600_000)
+    node.call("ACQUIRE", "jobs/report", "holder", 1, "PX", 600_000)
     body = json.dumps({"owner": "gone", "lease": grant(node), "wait_ms": 600_000})
     head = f"POST /locks/jobs/report HTTP/1.1\r\nContent-Length: {len(body)}\r\n\r\n"
     with socket.create_connection((HOST, node.http_port), TIMEOUT_S) as client:
@@ -90,7 +90,7 @@ def test_client_that_has_gone_leaves_the_queue(node, closes_at_once):
 @pytest.mark.parametrize("event", ["stop", "no quorum"])
 def test_waiter_is_sent_to_another_node(new_cluster, event):
     *others, node = new_cluster(3).start().leader_first()
-    node.call("SET", "jobs/report", "holder", "PX", 600_000)
+    node.call("ACQUIRE", "jobs/report", "holder", 1, "PX", 600_000)
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(acquire, node, "waiter", grant(node), wait_ms=600_000)
         wait_for("the waiter", lambda: node.info()["blocked_clients"])
@@ -109,3 +109,24 @@ def test_mistakes_are_refused(node):
     assert acquire(node, "owner", grant(node), wait_ms=-1) == (400, "invalid")
     assert call(node, "DELETE", "/locks/k") == (400, "invalid")
     assert node.call("DBSIZE") == 0
+
+
+def test_key_that_is_no_lock_is_shown_and_broken_only_on_request(node):
+    token = node.call("SET", "session", "secret", "PX", 600_000, "REV")
+    assert call(node, "GET", "/locks")["items"] == []
+    assert call(node, "GET", "/locks/session") == (404, "not_found")
+    assert call(node, "DELETE", f"/locks/session?token={token}") == (409, "not_a_lock")
+    assert call(node, "DELETE", f"/locks/missing?token={token}") == (412, "precondition_failed")
+    assert [it["key"] for it in call(node, "GET", "/locks?all=true")["items"]] == ["session"]
+    assert call(node, "GET", "/locks/session?all=true")["token"] == token
+    assert call(node, "DELETE", f"/locks/session?token={token}&all=true")["deleted"]
+
+
+def test_listing_has_the_memory_and_the_lease_of_each_key_on_request(node):
+    lease = grant(node)
+    node.pipeline(("SET", "a", 1, "LEASE", lease), ("RPUSH", "b", *[bytes(99_999)] * 100, *range(50_000)))
+    leased, queue = call(node, "GET", "/kv?keys_only&details")["items"]
+    assert leased["lease"] == lease and 0 < leased["lease_ttl_ms"] <= 600_000
+    assert queue["lease"] is None and "lease_ttl_ms" not in queue
+    assert 10_000_000 < queue["memory_bytes"] <= node.info()["used_memory_dataset"]
+    assert "memory_bytes" not in call(node, "GET", "/kv")["items"][0]

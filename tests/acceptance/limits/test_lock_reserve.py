@@ -46,6 +46,20 @@ def test_ttls_for_existing_keys_leave_the_reserve(new_node, command):
     assert node.pipeline(["PEXPIRE", keys[0], 2 * HOUR_MS], ["PEXPIRE", keys[-1], -1]) == [1, 1]
 
 
+def test_ttls_for_existing_fields_leave_the_reserve(new_node):
+    node = new_node(HUGE_REQUESTS)
+    fields = [str(number).ljust(KIB) for number in range(100)]
+    pairs = [part for field in fields for part in (field, 1)]
+    node.pipeline(*(("HSET", key, *pairs) for key in range(200)))
+    limit = reach_limit(node)
+    expire = ("PX", HOUR_MS, "FIELDS", len(fields), *fields)
+    replies = node.pipeline(*(("HGETEX", key, *expire) for key in range(200)))
+    assert replies[0] == [b"1"] * 100 and replies[-1].code == "OOM"
+    assert data_bytes(node) < limit + RESERVE / 2
+    check_locks(node)
+    assert node.call("HGETEX", 0, *expire) == replies[0]
+
+
 def test_cached_replies_of_paused_clients_leave_the_reserve(new_cluster, new_node):
     node, report = new_node(HUGE_REQUESTS), bytes(100_000)
     proxy = Proxy(new_cluster(0), seeds=[node]).start()

@@ -191,7 +191,7 @@ def test_forgotten_pause_is_named_and_the_remedy_ends_it(nodes, role, way, mode,
     node, pause = nodes[role], ("CLIENT", "PAUSE", 600_000, mode)
     probe = lambda: status(nodes[2:], *login(node))
     client, writer = connect(node, "failover-drill"), node.connect()
-    client.pipeline(*([("MULTI",), pause, ("EXEC",)] if way == "transaction" else [pause]))
+    client.pipeline(*([("MULTI",), (*pause, "NODE", "self"), ("EXEC",)] if way == "transaction" else [pause]))
     if way == "disconnected":
         client.close()
     writer.sendall(encode(("SET", "invoice:1042", "paid")))
@@ -209,7 +209,8 @@ def test_forgotten_pause_is_named_and_the_remedy_ends_it(nodes, role, way, mode,
 
 def test_expired_pause_is_not_reported(nodes):
     nodes[0].pipeline(("CLIENT", "PAUSE", 50, "WRITE"), ("SET", "invoice:1042", "paid"))
-    assert not findings(status(nodes, *login(nodes[0])), "clients_paused")
+    probe = lambda: findings(status(nodes, *login(nodes[0])), "clients_paused")
+    poll("the pause to end on every node", lambda: not probe())
 
 
 @pytest.mark.parametrize(

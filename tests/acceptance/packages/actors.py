@@ -39,7 +39,7 @@ from pathlib import Path
 
 import pytest
 from faults import spawn
-from harness import BIN, NODE_ENV, ROOT, wait_for
+from harness import BIN, HOST, NODE_ENV, ROOT, wait_for
 
 HERE = Path(__file__).parent
 PACKAGES = ["python", "python-asyncio", "ioredis", "node-redis"]
@@ -174,8 +174,16 @@ class Actor:
 class RustActor(Actor):
     """Runs `rkv-cli lock` for each acquisition, with a command that ends at a line of input."""
 
+    port = None
+
     def start(self):
         self.events.append({"event": "ready"})
+
+    def connect(self, port):
+        """Return an actor that sends RESP to this port, and does not look for other nodes."""
+        other = RustActor(self.cleanup, self.library, self.server)
+        other.port = port
+        return other
 
     def exit_event(self, code):
         if code in RKV_CLI_EVENTS:
@@ -188,7 +196,8 @@ class RustActor(Actor):
         # The Rust client fails over by itself, so it uses the proxy's nodes instead of the proxy.
         nodes = getattr(self.server, "seeds", [self.server])
         addresses = ",".join(node.advertised or node.address for node in nodes)
-        options = ["-c", addresses, "lock", key, "--ttl", f"{ttl}s", *wait]
+        target = ["--text", "-c", f"{HOST}:{self.port}"] if self.port else ["-c", addresses]
+        options = [*target, "lock", key, "--ttl", f"{ttl}s", *wait]
         self.run([BIN / "rkv-cli", *options, "--", "sh", "-c", script])
 
 

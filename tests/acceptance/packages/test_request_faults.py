@@ -8,7 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from actors import LONG_TTL, PACKAGES, start_actors, wait_for_no_leases
-from harness import DEFAULT_ELECTIONS, LONG_REQUESTS, wait_for
+from faults import spawn
+from harness import DEFAULT_ELECTIONS, LONG_REQUESTS, paused, wait_for
 from relay import Relay
 
 pytestmark = pytest.mark.slow
@@ -157,6 +158,39 @@ def test_lock_is_not_acquired_with_a_confirmation_that_outlasts_it(node, run_cas
         assert actor.expect("acquired", "timeout")["event"] == "timeout"
 
     run_cases((case, 0.9), (case, 4))
+
+
+@pytest.mark.parametrize("fault", ["late", "lost", "error", "silent"])
+def test_fault_at_each_request_of_the_rust_lock(node, cleanup, fault):
+    (program,) = start_actors(cleanup, node, "rust")
+
+    def case(command):
+        relay = Relay(cleanup, node)
+        actor = program.connect(relay.port)
+        relay.arm(fault, command)
+        if fault == "late":
+            spawn(lambda: (relay.wait_for_fault(), time.sleep(LATE_S), relay.resume()))
+        actor.lock(command, RENEWED_TTL)
+        assert actor.token() == node.call("GETREV", command)[1]
+        actor.unlock()
+        relay.wait_for_fault()
+        relay.wait_until_unused()
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(case, ["GETREV", "TXN", "LEASE"]))
+    wait_for_no_leases(node)
+
+
+def test_rust_lock_is_not_acquired_with_a_confirmation_that_outlasts_it(node, cleanup):
+    relay = Relay(cleanup, node)
+    actor = start_actors(cleanup, node, "rust")[0].connect(relay.port)
+    relay.arm("late", "TXN")
+    actor.lock("lock", ttl=3, timeout=4)
+    relay.wait_for_fault()
+    with paused([actor]):
+        wait_for("the lock", lambda: node.call("ACQUIRE", "lock", "successor", 1, "PX", 600_000))
+        relay.resume()
+    assert actor.expect("acquired", "timeout")["event"] == "timeout"
 
 
 def test_silence_is_reported(node, run_cases):

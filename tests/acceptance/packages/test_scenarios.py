@@ -308,6 +308,33 @@ def test_config_follows_every_kind_of_change(node, start, library):
         actor.expect("config", items=items)
 
 
+@pytest.mark.parametrize("library", PACKAGES)
+def test_config_shows_only_whole_transactions(node, start, library):
+    def write(version, count, size):
+        value = str(version).ljust(size)
+        return ("MSET", "c:host", version, *(it for n in range(count) for it in (f"c:{n}", value)))
+
+    def check_until(version):
+        while True:
+            items = actor.expect("config")["items"]
+            assert items["host"] == items["0"].strip() == items["1"].strip()
+            if len(items) > 3:
+                assert len(items) == 1501 and len({items[str(n)] for n in range(2, 1500)}) == 1
+            if items["host"] == str(version):
+                return
+
+    (actor,) = start(node, library)
+    node.call(*write(0, 2, 1))
+    actor.send("config", prefix="c:")
+    check_until(0)
+    for version, (count, size) in enumerate([(2, 140 * KIB), (2, 9 * MIB), (1500, 1)], 1):
+        node.call(*write(version, count, size))
+        check_until(version)
+    with paused([actor]):
+        node.pipeline(*(write(version, 2, 1) for version in range(4, 1000)))
+    check_until(999)
+
+
 def test_config_is_read_again_once_its_revision_is_gone(node, start):
     actors = start(node, *PACKAGES)
     node.call("SET", "c:old", 1)

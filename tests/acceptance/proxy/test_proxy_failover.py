@@ -796,7 +796,7 @@ def test_subscriber_never_skips_what_a_loaded_snapshot_covers(new_cluster, misse
 def test_cache_is_invalidated_at_once_and_tracking_continues(scene):
     scene.client.pipeline(*split("HELLO 3", "CLIENT TRACKING ON", "GET k"))
     with scene.failover():
-        assert scene.read(1) == [INVALIDATE_ALL]
+        assert scene.read(2) == [INVALIDATE_ALL, [b"invalidate", [b"k"]]]
     assert scene.read(1) == [INVALIDATE_ALL]
     assert scene.client.call("GET", "k") == b"old"
     scene.other.call("SET", "k", "new")
@@ -819,7 +819,7 @@ def test_tracking_connection_is_closed_if_it_cannot_be_resumed(scene):
     scene.client.pipeline(*split("HELLO 3", "CLIENT TRACKING ON", "GET k"))
     start = time.monotonic()
     with scene.failover():
-        assert scene.read(1) == [INVALIDATE_ALL]
+        assert scene.read(2) == [INVALIDATE_ALL, [b"invalidate", [b"k"]]]
         scene.assert_closed()
         elapsed_s = time.monotonic() - start
     assert elapsed_s > 2.5

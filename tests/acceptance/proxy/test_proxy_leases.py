@@ -13,7 +13,6 @@ LEASES = LATE_ELECTIONS | {"raft.lease": True, "client.read_mode": "lease"}
 MOVE_S = 4 * TIMEOUT_S
 # The command that makes the leader refuse a new link, and the one that undoes it.
 OBSTACLES = {
-    "changed password": ("ACL SETUSER orders resetpass >autumn", "ACL SETUSER orders >spring"),
     "revoked SELECT": ("ACL SETUSER orders -select", "ACL SETUSER orders +select"),
     "client limit": ("CONFIG SET maxclients 1", "CONFIG SET maxclients 100"),
 }

@@ -45,6 +45,15 @@ def test_xread_from_now_on_misses_nothing_when_its_node_hangs(cluster, ids):
         assert client.read() == [[b"events", [[first, [b"n", b"first"]]]]]
 
 
+def test_xread_from_now_on_misses_nothing_beside_a_stream_that_has_entries(cluster):
+    client, node, leader = on_a_follower(cluster, Proxy(cluster).start())
+    with paused([node]):
+        client.sendall(encode(("XREAD", "BLOCK", 0, "STREAMS", "other", "events", "0", "$")))
+        time.sleep(MOMENT_S)
+        first, _ = leader.pipeline(("XADD", "events", "*", "n", 1), ("XADD", "other", "*", "n", 2))
+        assert dict(client.read())[b"events"] == [[first, [b"n", b"1"]]]
+
+
 def test_lock_waiters_that_ask_again_keep_their_order_when_their_node_is_killed(cluster):
     proxy = Proxy(cluster).start()
     clients = [proxy.connect() for _ in range(3)]

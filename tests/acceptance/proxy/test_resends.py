@@ -451,10 +451,12 @@ def test_client_that_sends_until_it_times_out_runs_each_write_once(scene):
 
 
 @on_each_route
-def test_write_runs_once_if_the_server_gets_no_cpu_until_after_its_resend(scene):
+@pytest.mark.parametrize("is_new", [False, True], ids=["open", "new connection"])
+def test_write_runs_once_if_the_server_gets_no_cpu_until_after_its_resend(scene, is_new):
     client = scene.server.connect()
     client.call("SET", "n", 0)
     with paused([scene.server]):
+        client = scene.server.connect() if is_new else client
         client.sendall(encode(("INCR", "n")))
         time.sleep(REDIS_RB_TIMEOUT_S)
         client.close()
@@ -488,6 +490,21 @@ def test_identical_write_runs_if_nobody_would_read_its_refusal(scene, mode):
         send(scene.server, ("CLIENT", "REPLY", mode), LONG_INCR)
     wait_for("the write", lambda: scene.counts("n") == [2])
     assert scene.resend(LONG_INCR) == [REFUSAL]
+
+
+@on_each_route
+@pytest.mark.parametrize("before", [("PING",), ("SELECT", 0), ("GET", "n")], ids=str)
+def test_write_runs_although_an_earlier_reply_resets_its_connection(scene, before):
+    client = scene.server.connect()
+    client.call("SET", "n", 0)
+    with paused([scene.server]):
+        client.sendall(encode(("INCR", "n")))
+        time.sleep(REDIS_RB_TIMEOUT_S)
+        client.close()
+    wait_for("the abandoned write", lambda: scene.counts("n") == [1])
+    for _ in range(5):
+        send_and_close(scene.server, before, ("INCR", "n"))
+    wait_for("all writes", lambda: scene.counts("n") == [6])
 
 
 @pytest.fixture(scope="module")

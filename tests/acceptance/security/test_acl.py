@@ -30,7 +30,7 @@ APP = ("app", "app-s3cret")
 TENANT = "+@all -@admin ~app:* &app:*"
 # A proxy sends these before its client has logged in. They have a test of their own.
 OPEN_PROXY_COMMANDS = {
-    f"proxy|{it}" for it in ("attach", "check", "remote", "resume", "status", "waited")
+    f"proxy|{it}" for it in ("attach", "check", "queued", "remote", "resume", "status", "waited")
 }
 OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health"} | OPEN_PROXY_COMMANDS
 OPEN_ROUTES = {"/", "/openapi.json", "/health", "/livez", "/readyz"}
@@ -352,9 +352,9 @@ def route_statuses(node, auth):
                 for p in operation.get("parameters", [])
             ]
             query = {p["name"]: "1" for p in parameters if p.get("required")}
-            if path.startswith("/stream/"):
+            if path.startswith(("/stream/", "/list/", "/zset/", "/hash/", "/set/")):
                 # The other routes store a string at their key.
-                query["key"] = "stream"
+                query["key"] = "collection"
             if "/locks/" in path:
                 path = path.format(key="lock")
             body = operation.get("requestBody")
@@ -402,6 +402,7 @@ def test_http_credentials_apply_to_one_request(follower):
 
 def test_logins_and_password_rotation(follower):
     app = user(follower, TENANT + " >next")
+    app.call("AUTH", "app", "next")
     assert outcome(app, "AUTH app wrong") == outcome(app, "AUTH nobody wrong") == "WRONGPASS"
     follower.call("ACL", "SETUSER", "app", f"<{APP[1]}")
     assert app.call("ACL", "WHOAMI") == b"app"
@@ -486,7 +487,7 @@ def test_password_file_reloads_until_requirepass_replaces_it(node):
     admin.call("ACL", "SETUSER", "default", ">third")
     assert outcome(admin, "AUTH second") == outcome(admin, "AUTH third") == "OK"
     admin.call("CONFIG", "SET", "requirepass", PASSWORD)
-    assert outcome(admin, "AUTH second") == "WRONGPASS"
+    assert outcome(node.connect(PASSWORD), "AUTH second") == "WRONGPASS"
 
 
 def test_anonymous_connection_has_a_small_buffer(follower):
@@ -584,7 +585,9 @@ def test_member_that_lost_its_disk_fails_closed(new_cluster):
 def test_passwords_are_never_stored_or_shown(new_node):
     node = new_node(SMALL_LOG | {"log.level": "trace"})
     reload(node, password_file(node, PASSWORD))
-    admin, monitor = node.connect(PASSWORD), node.connect(PASSWORD)
+    # A change of the default user's password would close its connections.
+    node.connect(PASSWORD).call("ACL", "SETUSER", "admin", "on", ">admin-s3cret", "~*", "+@all")
+    admin, monitor = (node.connect("admin", "admin-s3cret") for _ in range(2))
     admin.call("CONFIG", "SET", "slowlog-log-slower-than", 0)
     monitor.call("MONITOR")
     for command in (

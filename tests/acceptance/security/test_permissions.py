@@ -379,7 +379,7 @@ OWN_CATEGORIES = {
     "@write @slow @transaction": "txn",
     "@write @fast": "session|open session|close proxy|open proxy|release proxy|settle",
     "@fast @connection": """proxy|attach proxy|check proxy|remote proxy|resume proxy|rewatch proxy|status
-        proxy|waited""",
+        proxy|waited proxy|queued""",
     "@slow @connection": "client|capa client|readmode session|do session|help",
     "@write @stream @slow": "xsetpending",
     "@slow": """lease mirror proxy raft sentinel session
@@ -483,6 +483,7 @@ OWN_COMMANDS = [
     # It lists the members only for a user who may run RAFT NODES.
     Case("PROXY STATUS 0", NOTHING, needs=""),
     Case("PROXY WAITED 0", NOTHING, needs=""),
+    Case("PROXY QUEUED 0", NOTHING, needs=""),
     Case(f"PROXY RESUME 0 {CURSOR} {CURSOR}", NOTHING, needs=""),
     Case("PROXY ATTACH", NOTHING, needs=""),
     Case("PROXY REMOTE", NOTHING, needs=""),
@@ -553,6 +554,11 @@ ROUTES = [
     Case("GET /kv?prefix=k", VALUES, "R", "klist"),
     Case("GET /kv?keys_only", NAMES, "R", "klist"),
     Case("GET /watch?prefix=idle:", VALUES, "R", "kwatch"),
+    Case("GET /kv?prefix=k&details", VALUES, "R", "klist"),
+    Case("GET /list/elements?key=missing", VALUES, "R", "lrange"),
+    Case("GET /zset/members?key=missing", VALUES, "R", "zrange"),
+    Case("GET /hash/fields?key=missing", VALUES, "R", "hscan"),
+    Case("GET /set/members?key=missing", VALUES, "R", "sscan"),
     Case("GET /stream/entries?key=s", VALUES, "R", "xrevrange"),
     Case("GET /stream/groups?key=s", VALUES, "R", "xinfo|groups"),
     Case("GET /stream/consumers?key=s&group=g", VALUES, "R", "xinfo|consumers"),
@@ -573,7 +579,7 @@ ROUTES = [
     Case("GET /locks?prefix=k", VALUES, "R", "locklist"),
     Case("GET /locks/k", VALUES, "R", "lockinfo"),
     Case('POST /locks/k {"owner":"o","lease":"9"}', SWAPS, "RW", "acquire lease|keepalive"),
-    Case("DELETE /locks/k?token=1", CHANGES, "RW", "del"),
+    Case("DELETE /locks/k?token=1&all=true", CHANGES, "RW", "del"),
     Case(batch(), NOTHING, needs=""),
     Case(batch({"type": "get"}), VALUES, "R", "get"),
     Case(batch({"type": "set", "value": "v"}), CHANGES, "W", "set"),
@@ -788,7 +794,8 @@ def test_user_without_commands_cannot_append_to_the_log(new_node):
         for line, reply in zip(lines, replies, strict=True)
         if not isinstance(reply, ReplyError)
     ]
-    open_to_all = {"raft health", "proxy attach", "proxy resume", "proxy status", "proxy waited"}
+    open_to_all = {"raft health", "proxy attach", "proxy resume", "proxy status"}
+    open_to_all |= {"proxy waited", "proxy queued"}
     open_to_all |= {"proxy check", "proxy remote"}
     assert {" ".join(line.split()[:2]) for line in accepted} == open_to_all
     assert node.info()["raft_commit_index"] == before

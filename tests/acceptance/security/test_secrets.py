@@ -63,8 +63,9 @@ def variables(settings):
 def test_secret_in_the_place_of_a_file_name_is_not_printed(files, tmp_path, secret):
     for key in FILE_SETTINGS:
         assert_fails_discreetly("raftkvd", "check", env=variables(files | {key: secret}))
-    for key in ["auth.password", "password", "requirepass", "tls.key"]:
-        assert_fails_discreetly("raftkvd", "check", "--set", f"{key}={secret}")
+    for key in ["auth", "auth.password", "password", "requirepass", "tls.key"]:
+        for separator in "= :":
+            assert_fails_discreetly("raftkvd", "check", "--set", f"{key}{separator}{secret}")
         for quote in ['"""', ""]:
             (tmp_path / "node.toml").write_text(f"{key} = {quote}{secret}{quote}\n")
             assert_fails_discreetly("raftkvd", "check", "-c", tmp_path / "node.toml")
@@ -78,6 +79,11 @@ def test_secret_in_the_place_of_a_file_name_is_not_printed(files, tmp_path, secr
         assert_fails_discreetly("rkv-cli", "-c", "127.0.0.1:1", *flags, "PING")
         assert_fails_discreetly("raftkvd", "proxy", "--nodes", "127.0.0.1:1", *flags)
     assert_fails_discreetly("rkv-cli", "-u", f"redis://app:{MARKER}@127.0.0.1:x/0", "PING")
+
+
+@pytest.mark.parametrize("name", ["admin.pw", "/etc/no such directory/admin"])
+def test_mistyped_file_name_is_shown(name):
+    assert name in run(BIN / "rkv-cli", "--password-file", name, "PING", code=2)
 
 
 @pytest.mark.parametrize("text", DAMAGED, ids=range(len(DAMAGED)))
@@ -160,7 +166,9 @@ def test_certificate_that_peers_would_refuse_replaces_no_working_one(
     with pytest.raises(ReplyError, match="would refuse"):
         node.call("CONFIG", "RELOAD")
     wait_for_log(node.log, "keeping the previous certificates")
-    wait_for("the finding", lambda: "certificate" in str(status(cluster.nodes)["problems"]))
+    wait_for("the finding", lambda: "would refuse" in str(status(cluster.nodes)["problems"]))
+    Path(node.settings["tls.key_file"]).write_text("no key")
+    wait_for("the finding", lambda: "PEM" in str(status(cluster.nodes)["problems"]))
     other.kill()
     other.start()
     cluster.wait_ready()

@@ -201,11 +201,14 @@ fn neither_ttls_nor_cached_replies_use_up_the_reserve() {
         let keys = (0..)
             .take_while(|it| server.call(0, &format!("SET {} 1", key(*it))) == "+OK\r\n")
             .count();
-        match has_ttls {
-            true => (0..keys).for_each(|it| _ = server.operate(&format!("EXPIRE {} 900", key(it)))),
-            false => (0..5).for_each(|_| cache_replies(server, 12)),
+        if has_ttls {
+            let replies = (0..keys).map(|it| server.call(0, &format!("EXPIRE {} 900", key(it))));
+            let given = replies.filter(|reply| reply == ":1\r\n").count();
+            assert!((1..keys / 2).contains(&given) && used_bytes(server) < 80 * MIB, "{given}");
+        } else {
+            (0..5).for_each(|_| cache_replies(server, 12));
+            assert!(used_bytes(server) > 120 * MIB);
         }
-        assert!(used_bytes(server) > 120 * MIB);
         check(server, "SET more 1 => -OOM\nACQUIRE lock me 0 PX 5000 => :\nLEASE GRANT 5000 => :");
     }
 }

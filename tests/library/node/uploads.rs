@@ -310,14 +310,19 @@ fn an_upload_does_not_run_if_its_connection_closes_during_a_long_script() {
 
 #[test]
 fn a_pause_holds_an_upload_and_a_long_one_frees_its_budget() {
-    for (is_forwarded, seconds) in [(false, 4), (true, 4), (false, 20), (true, 20)] {
+    let cases = [(false, 4), (true, 4), (false, 20), (true, 20)];
+    for (&(is_forwarded, seconds), scope) in
+        cases.iter().flat_map(|it| [(it, " NODE self"), (it, "")])
+    {
         let (mut cluster, leader) = with_delay(1000);
         let id = if is_forwarded { followers(&cluster, leader)[0] } else { leader };
         let client = start(&mut cluster, id, "APPEND report");
-        assert_eq!(cluster.call(id, &format!("CLIENT PAUSE {seconds}000 WRITE")), ok());
+        assert_eq!(cluster.call(id, &format!("CLIENT PAUSE {seconds}000 WRITE{scope}")), ok());
         cluster.run_for(seconds * SECOND - SECOND / 2);
         assert_eq!(cluster.call(id, "EXISTS report"), Value::Integer(0));
-        assert_eq!(info(&mut cluster, leader, "upload_bytes") == 0, seconds == 20);
+        // While the whole cluster is paused, no other upload needs the budget.
+        let is_freed = seconds == 20 && !scope.is_empty();
+        assert_eq!(info(&mut cluster, leader, "upload_bytes") == 0, is_freed);
         assert_eq!(await_replies(&mut cluster, client, 1), [Value::Integer(BYTES)]);
         assert_all_hold(&mut cluster, BYTES);
     }

@@ -31,6 +31,25 @@ fn commands_and_a_watch_survive_the_loss_of_each_node() {
     }
 }
 
+#[test]
+fn watch_of_commits_yields_whole_transactions_across_the_loss_of_each_node() {
+    let mut cluster = Cluster::start();
+    let builder = cluster.nodes.iter().fold(Client::builder(), |b, node| b.endpoint(&node.client));
+    let mut client = builder.build().unwrap();
+    let mut commits = client.watch_commits("config/", None).unwrap();
+    let pairs = (0..1500).flat_map(|number| [format!("config/{number}"), "v".repeat(500)]);
+    let mset: Vec<String> = ["MSET".to_owned()].into_iter().chain(pairs).collect();
+    for position in 0..3 {
+        client.command(&mset).unwrap();
+        cluster.kill(position);
+        client.set("config/a", "1").unwrap();
+        let sizes = [(); 2].map(|()| commits.next().unwrap().unwrap().changes.len());
+        assert_eq!(sizes, [1500, 1]);
+        cluster.restart(position);
+        cluster.wait_until_caught_up();
+    }
+}
+
 fn client_of(cluster: &Cluster) -> Client {
     Client::builder().endpoint(&cluster.nodes[0].client).build().unwrap()
 }

@@ -1,11 +1,25 @@
 //! Parses the IDs of stream entries, and checks the names of groups and consumers.
 
+use core::fmt::NumBuffer;
+
 use raftkv_base::limits;
 
 use crate::prelude::*;
 
 /// Milliseconds in the upper half, and a sequence number in the lower.
 pub type Id = u128;
+
+/// `ms-sequence`
+#[inline]
+pub fn format_id(id: Id) -> String {
+    // An ID from the clock fits, so the text is not moved as it grows.
+    let mut text = String::with_capacity(24);
+    let mut digits = NumBuffer::new();
+    text.push_str(((id >> 64) as u64).format_into(&mut digits));
+    text.push('-');
+    text.push_str((id as u64).format_into(&mut digits));
+    text
+}
 
 /// The ID `ms-sequence`.
 pub fn id(ms: u64, sequence: u64) -> Id {

@@ -1,8 +1,7 @@
 // Memory by database and prefix. A paced scan lists every key, and the browser adds up the sizes.
 //
-// The sizes are the server's own. It estimates that of a large collection from a sample, so every
-// figure that includes a collection is marked. The sum is compared with the server's total, which
-// shows how much the keys leave unexplained.
+// The sizes are the server's own. It estimates that of a very large collection from a sample, so every
+// figure that includes a collection is marked.
 
 import { ApiError, DATABASES, Database, escapeBytes, pacer, report } from "./api.js";
 import { label } from "./describe.js";

@@ -8,6 +8,7 @@ use raftkv_proto::reply::escape_echo;
 
 use super::field_expiry::{BAD_COUNT, Since};
 use super::{field_expiry, members};
+use crate::commands::first_ttl::admit_field_deadline;
 use crate::dispatch::prelude::*;
 
 pub(crate) const HANDLERS: &[Handler] = &[
@@ -105,6 +106,11 @@ fn get(call: &mut Call<'_>, mut hash: Open<'_>, names: ArgSlice<'_>, expiry: Exp
         let key = members::key(names[step % names.len()]);
         let value = hash.get_live(call.executor.store(), &key);
         if step < names.len() {
+            if let (Some(_), Expiry::At(_)) = (value, expiry) {
+                admit_field_deadline(call.store(), || {
+                    hash.field_deadline(call.store(), &key).is_none()
+                })?;
+            }
             call.job.total += value.map_or(0, <[u8]>::len) + ITEM_BYTES;
             return REPLY_LIMIT.check(call.store(), call.job.total, names.len() == 1);
         }

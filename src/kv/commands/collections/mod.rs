@@ -86,6 +86,20 @@ pub(crate) fn estimated_bytes(store: &Store, key: &[u8]) -> usize {
     samples.map(|(key, value)| 2 + key.len() + value.len()).sum::<usize>() * tree.count() / SAMPLES
 }
 
+/// The memory of a collection's pages, and how many were measured. The result for a very large one is
+/// an estimate, because measuring all its pages would delay other clients.
+pub(crate) fn measured_bytes(store: &Store, key: &[u8]) -> (usize, usize) {
+    const MOST_PAGES: usize = 100_000;
+    let Some(tree) = peek(store, key) else { return (0, 0) };
+    let sizes = tree.page_sizes(store).take(MOST_PAGES);
+    match sizes.fold((0, 0), |(bytes, pages), size| (bytes + size, pages + 1)) {
+        (bytes, MOST_PAGES) => {
+            (estimated_bytes(store, key).min(store.used_bytes()).max(bytes), MOST_PAGES)
+        }
+        exact => exact,
+    }
+}
+
 /// A collection's type, length and first elements.
 pub fn preview(store: &Store, key: &[u8], with_rows: bool) -> Option<(&'static str, usize, Reply)> {
     let (tree, mut bytes) = (peek(store, key)?, 0);

@@ -2,33 +2,55 @@
 
 use raftkv_base::limits;
 use raftkv_base::limits::scaled;
+use raftkv_base::types::ClusterTime;
 use raftkv_commands::data::describe::Listing;
 use raftkv_proto::kept_reply::stable_size;
 
-use crate::commands::collections::preview;
+use crate::commands::collections::{measured_bytes, preview};
 use crate::dispatch::prelude::*;
-use crate::state::store::Item;
+use crate::state::store::{Item, Store};
 
 pub(crate) const HANDLERS: &[Handler] =
     &[Handler::data("kinfo", kinfo), Handler::data("klist", klist)];
 
 /// A page ends after the item that exceeds this size.
 const PAGE_BYTES: usize = 1024 * 1024;
+/// What each measured page of a collection counts towards that.
+const MEASURED_BYTES: usize = 16;
 
-fn describe(call: &Call<'_>, key: &[u8], item: Item<'_>, with_value: bool) -> Reply {
+fn describe(call: &Call<'_>, key: &[u8], item: Item<'_>, with_value: bool) -> Vec<Reply> {
     let ttl_ms =
         item.deadline.map_or(-1, |deadline| deadline.0.saturating_sub(call.now().0) as i64);
     let (kind, size, value) = preview(call.store(), key, with_value).unwrap_or_else(|| {
         ("string", item.value.len(), if with_value { Reply::bulk(item.value) } else { Reply::Nil })
     });
-    Reply::Array(vec![
+    vec![
         Reply::bulk(key),
         Reply::Word(kind),
         Reply::Integer(item.revision.signed()),
         Reply::Integer(ttl_ms),
         Reply::count(size),
         value,
-    ])
+    ]
+}
+
+/// The fields that `DETAILS` adds, and the work of finding them.
+fn details(call: &Call<'_>, key: &[u8]) -> ([Reply; 3], usize) {
+    let (id, left_ms) = lease_of(call.store(), key, call.now());
+    let (page_bytes, pages) = measured_bytes(call.store(), key);
+    let bytes = Reply::count(call.store().bytes_of(key).unwrap_or_default() + page_bytes);
+    ([bytes, id, Reply::Integer(left_ms.map_or(-1, |ms| ms as i64))], pages * MEASURED_BYTES)
+}
+
+/// The ID of a key's lease or nil, and its remaining time.
+pub(crate) fn lease_of(store: &Store, key: &[u8], now: ClusterTime) -> (Reply, Option<u64>) {
+    let id = store.leases().of_key(&store.locate(key));
+    let lease = id.and_then(|id| store.leases().get(id, store.clock()));
+    (
+        // JavaScript's libraries would round a large ID.
+        id.map_or(Reply::Nil, |id| Reply::Bulk(id.0.to_string().into())),
+        lease.map(|it| it.deadline.0.saturating_sub(now.0).min(it.ttl_ms)),
+    )
 }
 
 fn kinfo(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
@@ -38,7 +60,8 @@ fn kinfo(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     };
     let mut rest = call.resume_args(args.skip(1));
     while let Some(key) = rest.get(0) {
-        let item = call.store().get(key).map_or(Reply::Nil, |item| describe(call, key, item, true));
+        let item = call.store().get(key).map(|item| describe(call, key, item, true));
+        let item = item.map_or(Reply::Nil, Reply::Array);
         call.job.total += stable_size(&item) + limits::PASSED_WORK;
         LIMIT.check(call.store(), call.job.total, args.len() == 2)?;
         call.job.parts().push(item);
@@ -51,7 +74,11 @@ fn kinfo(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 }
 
 fn klist(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
-    let Listing { prefix, limit, after, with_values } = Listing::parse(args)?;
+    let Listing { prefix, limit, after, with_values, with_details } = Listing::parse(args)?;
+    // A member of the previous release gives this error, and all must get the same result.
+    if with_details && call.is_logged() && !call.store().command_set().lists_details() {
+        return Err(SYNTAX);
+    }
     let keys = call.store().walk_prefix(prefix, after);
     let (mut items, mut bytes, mut last, mut next) = (Vec::new(), 0, prefix, Reply::Nil);
     for (seen, (key, item)) in keys.enumerate() {
@@ -60,7 +87,15 @@ fn klist(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             break;
         }
         last = key;
-        let item = item.map(|item| describe(call, key, item, with_values));
+        let item = item.map(|item| {
+            let mut fields = describe(call, key, item, with_values);
+            if with_details {
+                let (details, work) = details(call, key);
+                fields.extend(details);
+                bytes += work;
+            }
+            Reply::Array(fields)
+        });
         bytes += item.as_ref().map_or(0, stable_size);
         items.extend(item);
     }

@@ -5,6 +5,7 @@
 use raftkv_base::types::ClusterTime;
 use raftkv_commands::data::expiry::{Conditions, Lifetime, Unit, parse_expire, signed};
 
+use crate::commands::first_ttl::admit_deadline;
 use crate::dispatch::prelude::*;
 use crate::state::store::Store;
 
@@ -64,7 +65,7 @@ fn expire(call: &mut Call<'_>, args: Args<'_>, when: i64, conditions: Conditions
     }
     // A negative time is in the past too, so clamp it to 0. The store then deletes the key.
     let deadline = ClusterTime(u64::try_from(when).unwrap_or(0));
-    crate::reserve::admit_deadline(store, &item, deadline)?;
+    admit_deadline(store, &item, deadline)?;
     let done = store.set_deadline(key, Some(deadline));
     Ok(Reply::Integer(i64::from(done)))
 }

@@ -2,6 +2,7 @@
 
 use raftkv_commands::data::get_and_modify::{NewExpiry, parse_getex};
 
+use crate::commands::first_ttl::admit_deadline;
 use crate::dispatch::prelude::*;
 use crate::state::store::Item;
 
@@ -50,7 +51,7 @@ fn getex(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         NewExpiry::Persist => drop(store.set_deadline(key, None)),
         NewExpiry::Set(lifetime) => {
             let deadline = store.deadline_of(lifetime, "getex")?;
-            crate::reserve::admit_deadline(store, &item, deadline)?;
+            admit_deadline(store, &item, deadline)?;
             store.set_deadline(key, Some(deadline));
         }
     }

@@ -33,7 +33,10 @@ fn acquire(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     // A repeated grant does not write the key, because that would change the token.
     if !store.contains(key) {
         store.set(key, owner, deadline.filter(|_| lease.is_none()));
-        lease.inspect(|id| store.attach(key, *id));
+        match lease {
+            Some(id) => store.attach(key, id),
+            None => store.note_lock(key),
+        }
     }
     Ok(Reply::Integer(store.revision_of(key).signed()))
 }

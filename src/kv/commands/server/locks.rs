@@ -1,13 +1,14 @@
 //! The part of the replies of `LOCKINFO` and `LOCKLIST` that the store has.
 //!
-//! A lock is an ordinary key, so these commands show every key that can be one. Its waiters are known
-//! only to their nodes, and `node/frontend/local/locks.rs` collects them.
+//! A lock's waiters are known only to their nodes, and `node/frontend/local/locks.rs` collects them.
 
 use raftkv_base::limits;
 use raftkv_base::types::ClusterTime;
 use raftkv_commands::data::describe::Listing;
+use raftkv_commands::server::locks::Selection;
 use raftkv_proto::kept_reply::stable_size;
 
+use crate::commands::data::describe::lease_of;
 use crate::dispatch::prelude::*;
 use crate::state::store::{Item, Store};
 
@@ -20,6 +21,7 @@ const PAGE_BYTES: usize = 1024 * 1024;
 pub struct Finder<'a, F> {
     pub store: &'a Store,
     pub now: ClusterTime,
+    pub selection: Selection,
     /// Whether a client on any node waits for a key.
     pub is_awaited: F,
 }
@@ -51,13 +53,16 @@ impl<F: Fn(&[u8]) -> bool> Finder<'_, F> {
 
     fn describe(&self, key: &[u8], item: Item<'_>) -> Option<Vec<Reply>> {
         let (store, now) = (self.store, self.now);
-        let id = store.leases().of_key(&store.locate(key));
         let has_owner = item.value.len() <= limits::LOCK_OWNER_BYTES && store.root(key).is_none();
-        if id.is_none() && !(has_owner && item.deadline.is_some()) && !(self.is_awaited)(key) {
+        let is_selected = match self.selection {
+            Selection::Contended => false,
+            Selection::All if has_owner && item.deadline.is_some() => true,
+            _ => store.leases().is_lock(&store.locate(key)),
+        };
+        if !is_selected && !(self.is_awaited)(key) {
             return None;
         }
-        let lease = id.and_then(|id| store.leases().get(id, store.clock()));
-        let lease_ms = lease.map(|it| it.deadline.0.saturating_sub(now.0).min(it.ttl_ms));
+        let (lease, lease_ms) = lease_of(store, key, now);
         let left_ms =
             item.deadline.map(|it| it.0.saturating_sub(now.0)).into_iter().chain(lease_ms);
         Some(vec![
@@ -65,8 +70,7 @@ impl<F: Fn(&[u8]) -> bool> Finder<'_, F> {
             if has_owner { Reply::bulk(item.value) } else { Reply::Nil },
             Reply::Integer(item.revision.signed()),
             Reply::Integer(left_ms.min().map_or(-1, |ms| ms as i64)),
-            // JavaScript's libraries would round a large ID.
-            id.map_or(Reply::Nil, |id| Reply::Bulk(id.0.to_string().into())),
+            lease,
         ])
     }
 }

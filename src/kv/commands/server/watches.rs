@@ -64,6 +64,16 @@ pub fn push_update(out: &mut Vec<u8>, prefix: &[u8], change: &Change<'_>) {
     push_bulk(out, change.key);
 }
 
+/// Appends a commit event: the changes so far give the keys as they were at `revision`.
+pub fn push_commit(out: &mut Vec<u8>, prefix: &[u8], revision: Revision) {
+    begin(out, 4, prefix, b"commit", revision);
+}
+
+/// The same as an element of KREAD's reply.
+pub fn commit_reply(revision: Revision) -> Reply {
+    Reply::Array(vec![Reply::bulk(b"commit"), Reply::Integer(revision.signed())])
+}
+
 /// Appends a progress event: all changes up to `revision` have been sent.
 pub fn push_progress(out: &mut Vec<u8>, prefix: &[u8], revision: Revision) {
     begin(out, 4, prefix, b"progress", revision);

@@ -156,7 +156,7 @@ impl Store {
         })
     }
 
-    fn page_sizes(&self, id: [u8; ID_BYTES]) -> impl Iterator<Item = usize> {
+    pub(crate) fn page_sizes(&self, id: [u8; ID_BYTES]) -> impl Iterator<Item = usize> {
         let pages = self.internals(PAGES, &id).take_while(move |page| page.key.starts_with(&id));
         pages.map(|page| scope::PREFIX_BYTES + bytes_of(page))
     }

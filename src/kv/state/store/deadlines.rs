@@ -3,7 +3,7 @@
 use raftkv_base::types::{ClusterTime, Revision};
 
 use super::super::current_key::on_key;
-use super::super::history::ChangeKind;
+use super::super::history::{ChangeKind, Expiry};
 use super::Store;
 use crate::engine::record::{COLLECTION, NEVER};
 
@@ -30,7 +30,8 @@ impl Store {
         let earliest = |a: Option<ClusterTime>, b| a.zip(b).map(|(a, b)| a.min(b)).or(a).or(b);
         let of_key = self.deadlines.first().map(|(deadline, _)| *deadline);
         let of_data = earliest(of_key, self.next_field_deadline()).filter(|_| !self.is_mirror());
-        let of_garbage = self.has_garbage().then_some(self.clock);
+        let of_garbage =
+            (self.has_garbage() || self.history.is_amid_expiry()).then_some(self.clock);
         earliest(of_data, earliest(self.leases.next_deadline(), of_garbage))
     }
 
@@ -54,20 +55,38 @@ impl Store {
                 self.remove_expired(&key);
             });
             removed += 1;
+            let is_partial = self.deadlines.first().is_some_and(|(next, _)| *next == deadline);
+            self.note_expiry(Expiry::Deadline, is_partial);
         }
         while removed < limit
             && let Some(key) = self.next_expired_leased_key()
         {
             removed += 1;
             self.work.touch(0);
-            if let Some(key) = key {
-                on_key("expire", &key, || self.expire_leased(&key));
+            if let Some(key) = &key {
+                on_key("expire", key, || self.expire_leased(key));
             }
+            self.note_expiry(Expiry::Lease, key.is_some());
+        }
+        if removed < limit && self.history.is_amid_expiry() {
+            // A command has replaced the last keys of a group.
+            [Expiry::Deadline, Expiry::Lease]
+                .into_iter()
+                .for_each(|it| self.note_expiry(it, false));
         }
         if self.has_field_deadlines() {
             self.expire_fields(limit);
         }
         removed
+    }
+
+    /// Keys that have expired together vanish at once for readers, so no commit separates their removals.
+    #[inline]
+    fn note_expiry(&mut self, expiry: Expiry, is_partial: bool) {
+        if self.undo.is_none() {
+            self.history.note_expiry(expiry, is_partial);
+            self.commit();
+        }
     }
 
     /// Removes a key whose lease has expired.

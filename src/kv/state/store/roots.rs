@@ -185,8 +185,12 @@ impl Store {
         if self.has_savepoint() {
             return;
         }
-        let detail =
-            Detail { database: self.scope().database, is_special: true, is_new, is_large: false };
+        let detail = Detail {
+            database: self.scope().database,
+            is_special: true,
+            is_new,
+            ..Detail::default()
+        };
         // An event can have any length, because it may carry the name of a consumer group.
         let mut value = SmallVec::<u8, 32>::inline([class]);
         value.extend_from_slice_copy(event.as_bytes());

@@ -149,7 +149,8 @@ fn unpause(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     call.waits.pause.end(&mut call.waits.timers, &mut call.backend.clients, &call.backend.replica);
     let asks_leader = call.waits.pause.covers_cluster(call.now)
         || call.backend.replica.logged_command_set().pauses_cluster()
-            && call.origin.is_some()
+            && (call.origin.is_some()
+                || call.backend.replica.raft().membership().members().len() > 1)
             && call.backend.check_following().is_ok();
     if !asks_leader {
         return Ok(Reply::OK);

@@ -4,7 +4,7 @@
 //! The question is [`QUESTION`], a database and the keys. The answer has one row for each waiter.
 
 use raftkv_commands::Outcome;
-use raftkv_commands::server::locks::parse_list;
+use raftkv_commands::server::locks::{parse_info, parse_list};
 use raftkv_kv::commands::server::locks::Finder;
 use raftkv_proto::args::{Args, push_arg};
 use raftkv_proto::reply::Reply;
@@ -17,22 +17,29 @@ use crate::frontend::waiting::lock_report::LockReport;
 use crate::frontend::waiting::{Waits, census};
 use crate::replies::visible_store;
 
-pub(crate) const HANDLERS: Handlers = &[("lockinfo", report), ("locklist", report)];
+pub(crate) const HANDLERS: Handlers = &[
+    ("lockinfo", |call, args| report(call, args, false)),
+    ("locklist", |call, args| report(call, args, true)),
+];
 
 pub(crate) const QUESTION: &[u8] = b"lock waiters";
 
-fn report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+fn report(call: &mut NodeCall<'_>, args: Args<'_>, is_list: bool) -> Outcome {
     call.backend.check_following()?;
     let (origin, replica) = (call.slot()?, &call.backend.replica);
     let (database, store) = (origin.scope.database, visible_store(replica)?);
+    let (listing, selection) = match is_list {
+        true => parse_list(args).map(|(listing, selection)| (Some(listing), selection))?,
+        false => (None, parse_info(args)?),
+    };
     let finder = Finder {
         store,
+        selection,
         now: replica.estimate(call.now),
         is_awaited: |key: &[u8]| {
             call.waits.blocking.is_contended(&(database, key.to_vec()), None, replica.id())
         },
     };
-    let listing = (args.len() > 2).then(|| parse_list(args)).transpose()?;
     let (locks, next) = store.within(origin.scope, || match listing.map(|it| finder.page(it)) {
         Some((locks, next)) => (locks, Some(next)),
         None => (Vec::from_iter(finder.one(args.get(1).unwrap_or_default())), None),

@@ -161,6 +161,10 @@ fn log_fence(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
             "ERR the second lineage must be that of the cluster that has replaced this one".into(),
         );
     }
+    if successor.is_some() && call.waits.pause.covers_cluster(call.now) {
+        call.backend.submit_admin(call.now, origin, args, call.effects);
+        return LATER;
+    }
     let (backend, logged) =
         (&mut *call.backend, (&raftkv_commands::server::fence::STORE_FENCE, args));
     call.data.route(backend, call.now, origin, logged, call.routing, call.effects);

@@ -58,13 +58,14 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 
 fn read_changes(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let waited_ms = std::mem::take(&mut call.client().waited_ms);
-    let ChangeRead { prefix, after, count, block_ms } = parse_read(args)?;
+    let ChangeRead { prefix, after, count, block_ms, shows_commits } = parse_read(args)?;
     let (origin, is_current) = (call.slot()?, call.routing.barrier.is_some());
     call.backend.check_following()?;
     check_revision(visible_store(&call.backend.replica)?, after, is_current)?;
     let prefix = [&[origin.scope.database], prefix].concat().into();
     let blocks = block_ms.is_some() && !call.client().is_half_closed;
-    call.backend.subscriptions.reads.begin(call.id, Read { prefix, after, count, blocks });
+    let read = Read { prefix, after, count, blocks, last_change: shows_commits.then_some(after) };
+    call.backend.subscriptions.reads.begin(call.id, read);
     call.block(origin, Goal::Changes, deadline(call.now, block_ms.unwrap_or(0), waited_ms))
 }
 

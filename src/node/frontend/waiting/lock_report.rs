@@ -44,7 +44,9 @@ impl LockReport {
                 queue.push((arrival as u64, node, owner));
             }
         }
-        let mut locks = self.locks.into_iter().zip(queues).map(|(mut lock, mut queue)| {
+        let mut locks = Vec::from_iter(self.locks.into_iter().zip(queues));
+        locks.sort_by_key(|(_, queue)| queue.is_empty());
+        let mut locks = locks.into_iter().map(|(mut lock, mut queue)| {
             // The sort is stable, so a node's own order decides among equal arrivals.
             queue.sort_by_key(|(arrival, node, _)| (*arrival, *node));
             let waiters = queue.into_iter().map(|(arrival_us, node, owner)| {

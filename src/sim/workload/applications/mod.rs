@@ -15,9 +15,10 @@ mod optimist;
 mod roles;
 mod writer;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use raftkv_base::limits;
 use raftkv_base::types::Instant;
 use raftkv_proto::reply::{Protocol, Reply};
 use raftkv_proto::reply_decoder::{ReplyDecoder, Value};
@@ -69,10 +70,12 @@ pub(crate) struct Applications {
     is_calm: bool,
     /// The proxy's last warning.
     warning: String,
-    /// The connections whose client has left, and those that have not written since their link
+    /// The connections whose client has given up, and those that have not written since their link
     /// broke or fell silent.
     left: BTreeSet<u64>,
     broken: BTreeSet<u64>,
+    /// When each connection has last received bytes from its client.
+    last_input: BTreeMap<u64, Instant>,
     /// The connection that has last received bytes from a node, and when.
     last_heard: (u64, Instant),
 }
@@ -101,6 +104,7 @@ impl Applications {
             warning: String::new(),
             left: BTreeSet::new(),
             broken: BTreeSet::new(),
+            last_input: BTreeMap::new(),
             last_heard: (0, Instant::ZERO),
         }
     }
@@ -330,7 +334,13 @@ impl World {
     pub(crate) fn observe_proxy_input(&mut self, socket: SocketId, what: &Arrival) {
         let (now, applications) = (self.now, self.applications());
         match what {
-            Arrival::Closed if socket.is_client() => _ = applications.left.insert(socket.owner()),
+            // The writes of a client that closes at once must run, so the proxy resends those.
+            Arrival::Closed if socket.is_client() => {
+                let last_input = applications.last_input.remove(&socket.owner());
+                if last_input.is_some_and(|at| now.since(at) >= limits::CLIENT_IMPATIENCE) {
+                    applications.left.insert(socket.owner());
+                }
+            }
             Arrival::Closed => _ = applications.broken.insert(socket.owner()),
             Arrival::Bytes(bytes) if !socket.is_client() => {
                 applications.last_heard = (socket.owner(), now);
@@ -341,7 +351,8 @@ impl World {
                     self.with_role(number, |role, context| role.reached_proxy(context, bytes));
                 }
             }
-            Arrival::Bytes(_) | Arrival::Ended => {}
+            Arrival::Bytes(_) => _ = applications.last_input.insert(socket.owner(), now),
+            Arrival::Ended => {}
         }
     }
 
@@ -386,7 +397,7 @@ impl World {
                 let has_left = applications.left.contains(&socket.owner());
                 assert!(
                     !(is_broken && is_resent && has_left),
-                    "exactly-once: the proxy resends a write for a client that has left"
+                    "exactly-once: the proxy resends a write for a client that has given up"
                 );
             }
             _ => {}

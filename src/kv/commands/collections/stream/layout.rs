@@ -14,13 +14,12 @@
 //! | `IN_GROUP`, group, `BY_TIME`, time + 2^63, ID | nothing: it indexes the deliveries for `CLAIM` |
 //! | `PRODUCERS`, ... | see `producers.rs` |
 
-use core::fmt::NumBuffer;
 use std::ops::Range;
 
 use byteorder::{BigEndian, ByteOrder as _};
 use raftkv_base::limits;
 use raftkv_commands::Kind;
-use raftkv_commands::collections::stream::ids::{Id, parse_id};
+use raftkv_commands::collections::stream::ids::{Id, format_id, parse_id};
 use raftkv_proto::reply::escape_echo;
 use raftkv_proto::varint;
 pub(crate) use raftkv_proto::varint::{pack, unpack};
@@ -61,17 +60,6 @@ pub(crate) fn parse_bound(word: &[u8], is_end: bool) -> Outcome<Id> {
             .ok_or("ERR invalid end ID for the interval")?),
         _ => parse_id(word, if is_end { u64::MAX } else { 0 }),
     }
-}
-
-/// `ms-sequence`
-pub(crate) fn format_id(id: Id) -> String {
-    // An ID from the clock fits, so the text is not moved as it grows.
-    let mut text = String::with_capacity(24);
-    let mut digits = NumBuffer::new();
-    text.push_str(((id >> 64) as u64).format_into(&mut digits));
-    text.push('-');
-    text.push_str((id as u64).format_into(&mut digits));
-    text
 }
 
 /// An ID as a reply.

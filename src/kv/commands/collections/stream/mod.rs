@@ -10,8 +10,6 @@ mod pending;
 mod producers;
 pub(super) mod reading;
 
-pub(crate) use layout::format_id;
-
 use raftkv_commands::Kind::Stream;
 
 use super::length;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_commands::Kind::Stream;
-use raftkv_commands::collections::stream::ids::{Id, parse_id};
+use raftkv_commands::collections::stream::ids::{Id, format_id, parse_id};
 use raftkv_commands::collections::stream::reading::Request;
 use raftkv_proto::args::push_arg;
 
@@ -280,7 +280,7 @@ pub(crate) fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
                 .chain(&args[..args.len() - streams.len()])
                 .for_each(|word| push_arg(&mut encoded, word));
             for start in request.starts(call)? {
-                push_arg(&mut encoded, layout::format_id(start).as_bytes());
+                push_arg(&mut encoded, format_id(start).as_bytes());
             }
             Retry(Args::new(args.len() as u32 + 1, &encoded)).into_reply()
         }

@@ -60,9 +60,14 @@ const CLOCK_MARGIN_MS: u64 = 2;
 
 impl Waiter {
     /// The `XREAD` in which each `$` is the stream's last ID at the time that its client sent it, if a
-    /// stream has grown since. `reply` is the result of an attempt, and has the present last IDs.
+    /// stream has grown since. `reply` is the result of an attempt. If that has found nothing, it has the
+    /// present last IDs.
     pub(crate) fn backdate(&self, backend: &Backend, now: Instant, reply: &Reply) -> Option<Owned> {
-        let ((arrived, delay), Retry(present)) = (self.delay?, Retry::of(reply)?);
+        let (arrived, delay) = self.delay.filter(|_| self.command.spec.name == "xread")?;
+        let present = Retry::of(reply).map_or(self.command.args(), |Retry(args)| args);
+        if matches!(reply, Reply::Error(_)) || is_on(Mutation::ProxyForgetsStreamId) {
+            return None;
+        }
         let waited = now.since(arrived) + delay;
         let time = backend
             .replica
