@@ -30,8 +30,8 @@ context, node, page = dashboard.context, dashboard.node, dashboard.page
 # Logging out gives up on another node when a test calls `giveUp`, not after 4 s.
 MANUAL_GIVE_UP = """
     const schedule = setTimeout;
-    window.setTimeout = (run, delayMs) =>
-        delayMs === 4000 ? void (window.giveUp = run) : schedule(run, delayMs);
+    window.setTimeout = (run, delayMs, ...rest) =>
+        delayMs === 4000 ? void (window.giveUp = run) : schedule(run, delayMs, ...rest);
 """
 # Values, each with the encoding in which the editor opens it.
 AWKWARD_VALUES = {

@@ -9,11 +9,12 @@ from playwright.sync_api import expect
 pytestmark = [dashboard.needs_chromium, pytest.mark.slow]
 context, node, page = dashboard.context, dashboard.node, dashboard.page
 
-# The page's clock and the next reading of the tables wait for `refresh`.
+# The tables' clock and their next reading wait for `refresh`. The other panels keep the real clock:
+# one that paces its requests would sleep for the length of a jump, and that timer would pass for ours.
 MANUAL_REFRESH = """
-    const schedule = setTimeout;
+    const [schedule, realNow] = [setTimeout, performance.now.bind(performance)];
     window.nowMs = 0;
-    performance.now = () => nowMs;
+    performance.now = () => (new Error().stack.includes("/load.js") ? nowMs : realNow());
     window.setTimeout = (run, delayMs, ...rest) =>
         [1500, 10_000].includes(delayMs)
             ? void (window.refreshTables = run)

@@ -24,7 +24,8 @@ context, node, page = dashboard.context, dashboard.node, dashboard.page
 # The list of locks refreshes at once, not after 2 s.
 FAST_LOCK_REFRESH = """
     const schedule = setTimeout;
-    window.setTimeout = (run, delayMs) => schedule(run, delayMs === 2000 ? 0 : delayMs);
+    window.setTimeout = (run, delayMs, ...rest) =>
+        schedule(run, delayMs === 2000 ? 0 : delayMs, ...rest);
 """
 
 

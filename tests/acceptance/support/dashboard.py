@@ -40,7 +40,9 @@ def page(context):
         page.on("console", lambda message: console.append(message.text))
         page.on("dialog", lambda dialog: answer(dialog, page))
         yield page
-    assert errors + [line for line in console if "Content Security Policy" in line] == []
+    problems = [error.stack or error.message for error in errors]
+    problems += [line for line in console if "Content Security Policy" in line]
+    assert not problems, problems
 
 
 def answer(dialog, page):
