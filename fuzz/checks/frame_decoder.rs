@@ -2,6 +2,9 @@
 //! the whole stream.
 
 use raftkv_base::limits;
+use raftkv_base::types::Instant;
+use raftkv_proto::channel_record::Signal;
+use raftkv_proto::channels::{Acceptor, Arrival};
 use raftkv_proto::frame::{
     ClientTag, FrameDecoder, FrameError, FrameKind, HEADER_BYTES, PREFACE, encode_frame,
 };
@@ -50,6 +53,18 @@ fn check_payload(kind: FrameKind, payload: &[u8]) {
             refused.encode(&mut encoded);
             // An unrecognized code decodes as the unknown one, so skip the first byte.
             assert_eq!(encoded[1..], payload[1..]);
+        }
+        FrameKind::Channels => {
+            // A node that accepts every channel, and echoes its data.
+            let mut node = Acceptor::new(&Hello::client(), Instant::ZERO);
+            encode_frame(kind, 0, &mut encoded, |out| out.extend_from_slice(payload));
+            let _verdict =
+                node.receive(Instant::ZERO, &encoded, |channels, arrival| match arrival {
+                    Arrival::Open(id, _) => channels.insert(id, id),
+                    Arrival::Signal(id, Signal::Data(data)) => _ = channels.send(id, data),
+                    Arrival::Signal(id, _) => channels.remove(id, Signal::Reset),
+                });
+            assert_eq!(decode([&node.channels.take_output()[..]]).1, None);
         }
         FrameKind::ClientRequest | FrameKind::ClientReply => {
             let Ok((tag, resp)) = ClientTag::decode(payload) else {

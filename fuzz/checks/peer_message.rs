@@ -56,7 +56,7 @@ fn check_batch(payload: &[u8]) {
     let Some(batch) = Batch::decode(payload) else {
         return;
     };
-    let mut builder = BatchBuilder::default();
+    let mut builder = BatchBuilder::of_user(batch.user);
     for command in batch.commands() {
         // The argument count must be right, because nothing validates a decoded batch again.
         assert_eq!(command.args.iter().count(), command.args.len());

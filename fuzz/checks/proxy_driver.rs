@@ -2,6 +2,9 @@
 //! arguments. The driver checks that the proxy writes only valid requests, and only to open
 //! sockets.
 
+#[path = "../../src/proxy/tests/channels.rs"]
+mod channels;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -29,6 +32,7 @@ pub struct Link {
 
 pub struct Driver {
     pub proxy: Proxy,
+    channels: channels::Channels,
     pub now: Instant,
     /// The client's socket, until the proxy closes it.
     pub client: Option<SocketId>,
@@ -66,6 +70,7 @@ impl Driver {
         let (client, now) = (proxy.accept(Instant::ZERO), Instant::ZERO);
         let mut driver = Driver {
             proxy,
+            channels: Default::default(),
             now,
             client: Some(client),
             first_client: client,
@@ -85,14 +90,14 @@ impl Driver {
     pub fn deliver(&mut self, socket: SocketId, bytes: &[u8]) {
         for chunk in bytes.chunks(self.chunk_bytes) {
             if self.client == Some(socket) || self.links.contains_key(&socket) {
-                self.proxy.receive(self.now, socket, chunk);
+                self.channels.receive(&mut self.proxy, self.now, socket, chunk);
                 self.execute_effects();
             }
         }
     }
 
     pub fn lose(&mut self, socket: SocketId) {
-        self.proxy.lost(self.now, socket, "connection reset");
+        self.channels.lose(&mut self.proxy, self.now, socket);
         self.execute_effects();
         // A client's complete commands still run.
         assert!(!self.links.contains_key(&socket), "it stays open");
@@ -124,8 +129,6 @@ impl Driver {
         let reply = match command.iter().map(Vec::as_slice).collect::<Vec<_>>()[..] {
             [b"PROXY", b"STATUS", _] => STATUS.to_vec(),
             [b"PROXY", b"ATTACH", ..] => b":7\r\n".to_vec(),
-            // It reports nothing about any link.
-            [b"PROXY", b"CHECK", _] => b"$0\r\n\r\n".to_vec(),
             [b"SESSION", b"CLOSE", id] if id.iter().all(u8::is_ascii_digit) => b":1\r\n".to_vec(),
             [b"PROXY", b"OPEN"] => {
                 self.sessions += 1;
@@ -175,9 +178,7 @@ impl Driver {
     }
 
     pub fn execute_effects(&mut self) {
-        let mut effects = Vec::new();
-        self.proxy.take_effects(&mut effects);
-        for effect in effects {
+        for effect in self.channels.take_effects(&mut self.proxy, self.now, true) {
             match effect {
                 Effect::Connect(socket, _) => {
                     assert!(self.links.insert(socket, Link::default()).is_none())
@@ -194,7 +195,6 @@ impl Driver {
                     assert!(self.links.remove(&socket).is_some())
                 }
                 Effect::Log(..) => {}
-                Effect::Exit(error) => panic!("a proxy that was ready exits: {error}"),
             }
         }
     }

@@ -208,4 +208,8 @@ since! {
     records_locks,
     /// `KLIST` accepts `DETAILS` in the log too.
     lists_details,
+    /// A node whose build has this set accepts a proxy's channels, whichever set is active.
+    accepts_channels,
+    /// A batch can state a user once, for all its commands that name none.
+    states_batch_users,
 }

@@ -2,11 +2,12 @@
 //! relations between them.
 //!
 //! Each limit documents what happens when it is reached. The submodules, re-exported here, hold the
-//! limits for notifications, free memory, peer connections, the proxy, sessions and leases, large
-//! values, and snapshots. The core reads a limit in bytes through [`scaled`].
+//! limits for notifications, free memory, peer connections, the proxy and its channels, sessions and
+//! leases, large values, and snapshots. The core reads a limit in bytes through [`scaled`].
 
 use std::time::Duration;
 
+mod channels;
 mod integrity;
 mod listeners;
 mod memory;
@@ -17,6 +18,7 @@ mod sessions;
 mod sizes;
 mod snapshots;
 
+pub use channels::*;
 pub use integrity::*;
 pub use listeners::*;
 pub use memory::*;
@@ -169,6 +171,10 @@ pub const PEER_WINDOW_BYTES: usize = 16 * 1024 * 1024;
 
 /// The same limit in non-empty AppendEntries messages.
 pub const PEER_WINDOW_MESSAGES: usize = 256;
+
+/// How long a commit index may wait for the next entries, once they have come in time this often in a row.
+pub const COMMIT_DELAY: Duration = Duration::from_millis(1);
+pub const COMMIT_DELAY_RUN: u32 = 16;
 
 /// The memory overhead of a log entry: its slot in the log and the allocator's bookkeeping.
 pub const LOG_ENTRY_BYTES: usize = 96;

@@ -298,6 +298,16 @@ macro_rules! setters {
 }
 
 impl Spec {
+    /// Whether it needs no permission besides its own and those on the keys in [`Spec::keys`].
+    pub fn names_only_keys(&self) -> bool {
+        self.targets.is_none()
+            && self.permissions.is_none()
+            && self.databases.is_none()
+            && self.implied.is_none()
+            && self.channels.is_none()
+            && !crate::logged::carries_others(self.code)
+    }
+
     /// Declares a command that has no keys and no help text yet.
     pub(crate) const fn new(name: &'static str, arity: i32, execution: Execution) -> Spec {
         let (code, version, flags) = match execution {

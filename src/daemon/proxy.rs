@@ -191,14 +191,13 @@ impl ProxyArguments {
     }
 }
 
-/// Each client takes two descriptors. Returns how many clients the process's limit allows.
+/// Each client takes one descriptor. Returns how many clients the process's limit allows.
 fn allow_clients(wanted: usize) -> usize {
-    let needed = 2 * wanted as u64 + limits::SPARE_DESCRIPTORS;
+    let needed = wanted as u64 + limits::SPARE_DESCRIPTORS;
     let Some(limit) = raise_open_files(needed).filter(|limit| *limit < needed) else {
         return wanted;
     };
-    let allowed =
-        (limit.saturating_sub(limits::SPARE_DESCRIPTORS.min(limit / 4)) / 2).min(wanted as u64);
+    let allowed = limit.saturating_sub(limits::SPARE_DESCRIPTORS.min(limit / 4)).min(wanted as u64);
     warn!("the limit of {limit} open files allows {allowed} clients; raise it to {needed}");
     allowed as usize
 }

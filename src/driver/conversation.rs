@@ -42,6 +42,9 @@ pub enum Flow {
     /// A framing error, of which the node is not notified. The pending output is written and the
     /// connection is closed.
     Violated,
+    /// A proxy wants to carry its clients on the connection. The driver hands the socket to an
+    /// [`Acceptor`](raftkv_proto::channels::Acceptor), and forgets this client.
+    Shared,
 }
 
 /// The codec state of one client connection.
@@ -439,10 +442,11 @@ impl Framed {
                 Err(_) => return Flow::Violated,
             };
             if !self.greeted {
-                if !answer_hello(&frame, inbox.host, output) {
-                    return Flow::Violated;
+                match answer_hello(&frame, inbox.host, output) {
+                    Flow::Open => self.greeted = true,
+                    Flow::Shared if bytes.is_empty() => return Flow::Shared,
+                    _ => return Flow::Violated,
                 }
-                self.greeted = true;
                 continue;
             }
             let Some((tag, mark, command)) = parse_request(&frame) else {
@@ -537,30 +541,34 @@ impl Part<'_> {
     }
 }
 
-/// Validates and answers a client's handshake. Returns whether it was accepted.
-fn answer_hello(frame: &Frame<'_>, host: &Hello, output: &mut Vec<u8>) -> bool {
+/// Validates a handshake, and answers it unless the connection is to be shared.
+fn answer_hello(frame: &Frame<'_>, host: &Hello, output: &mut Vec<u8>) -> Flow {
+    let role = check_hello(frame, host);
+    if role == Ok(Role::Proxy) {
+        return Flow::Shared;
+    }
     output.extend_from_slice(&PREFACE);
-    match check_hello(frame, host) {
-        Ok(()) => {
+    match role {
+        Ok(_) => {
             encode_frame(FrameKind::Hello, 0, output, |out| host.encode(out));
-            true
+            Flow::Open
         }
         Err((code, text)) => {
             let refused = HelloRefused { code, text: text.to_owned() };
             encode_frame(FrameKind::HelloRefused, 0, output, |out| refused.encode(out));
-            false
+            Flow::Violated
         }
     }
 }
 
-fn check_hello(frame: &Frame<'_>, host: &Hello) -> Result<(), (Refusal, &'static str)> {
+fn check_hello(frame: &Frame<'_>, host: &Hello) -> Result<Role, (Refusal, &'static str)> {
     if frame.kind != FrameKind::Hello {
         return Err((Refusal::Malformed, "the first frame must be a handshake"));
     }
     let Ok(hello) = Hello::decode(frame.payload) else {
         return Err((Refusal::Malformed, "invalid handshake; check the protocol version"));
     };
-    if hello.role != Role::Client {
+    if hello.role == Role::Peer {
         return Err((Refusal::Role, "this is the client port; peers must use the peer port"));
     }
     if !hello.cluster.is_empty() && hello.cluster != host.cluster {
@@ -569,7 +577,7 @@ fn check_hello(frame: &Frame<'_>, host: &Hello) -> Result<(), (Refusal, &'static
     if hello.receiver != ServerId::ZERO && hello.receiver != host.sender {
         return Err((Refusal::Receiver, "server ID mismatch"));
     }
-    Ok(())
+    Ok(hello.role)
 }
 
 #[cfg(test)]

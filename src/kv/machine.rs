@@ -346,15 +346,14 @@ impl StateMachine {
         {
             return Some(Reply::Error(OUT_OF_MEMORY.into()));
         }
-        let user = match self.store.users().is_empty() {
-            true => None,
-            false => {
-                match acl::check_unnamed(&TABLE, &self.store, command, self.unfinished.is_some()) {
-                    Ok(user) => user,
-                    Err(denied) => return Some(denied),
-                }
+        let mut user = None;
+        if !self.store.users().is_empty() || !self.store.batch_user.name().is_empty() {
+            let is_resumed = self.unfinished.is_some();
+            match acl::check_unnamed(&TABLE, &mut self.store, (spec, command.args), is_resumed) {
+                Ok(checked) => user = checked,
+                Err(denied) => return Some(denied),
             }
-        };
+        }
         Executor::for_log(&HANDLERS, &mut self.store, until)
             .with_user(user)
             .with_audience(audience)

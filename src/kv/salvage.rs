@@ -288,9 +288,11 @@ fn open_session(store: &mut Store, id: SessionId, mut command: BatchCommand<'_>)
     if let Logged::Resolved { inner, .. } = Logged::decode(command) {
         command = inner;
     }
-    if let Logged::Scoped { user, .. } = Logged::decode(command)
-        && let Ok(Some(user)) = acl::logged_user(store, user).map(Option::<&_>::cloned)
-    {
+    let user = match Logged::decode(command) {
+        Logged::Scoped { user, .. } => user,
+        _ => store.batch_user.name(),
+    };
+    if let Ok(Some(user)) = acl::logged_user(store, user).map(Option::<&_>::cloned) {
         store.set_internal(SESSION_OWNERS, &id.0.to_le_bytes(), Some(user.name.as_bytes()));
     }
 }

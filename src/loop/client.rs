@@ -1,4 +1,4 @@
-//! One client connection: its socket, buffers, timeouts and closing sequence.
+//! One client connection: its stream, buffers, timeouts and closing sequence.
 //!
 //! `read_query` and `flush` correspond to Redis's `readQueryFromClient` and `writeToClient`. A
 //! connection never blocks, and never reads more than its budget for one turn.
@@ -7,7 +7,7 @@ use std::io::{ErrorKind, Read, Write as _};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mio::{Interest, Registry, Token};
+use mio::{Registry, Token};
 use raftkv_base::limits;
 use raftkv_base::types::{ClientId, Instant};
 use raftkv_commands::reserve::{Occupant, Purpose};
@@ -17,12 +17,15 @@ use raftkv_driver::ledger::{Account, Ledger};
 use raftkv_driver::output::Flushed;
 use raftkv_node::Traffic;
 use raftkv_node::diagnosis::limits::{CLIENT_BUFFERS, LARGE_COMMAND_MEMORY, Limit};
+use raftkv_proto::channel_record::Signal;
 use raftkv_proto::http::Invalid;
 use raftkv_proto::reply::{OVER_BUFFER_LIMIT, Protocol, Reply, TOO_MANY_CLIENTS};
 use raftkv_sys::sockets;
 
 use super::backlog::Backlog;
 use super::security::Refusals;
+use crate::shared_connections::SharedConnections;
+use crate::stream::{Stream, Writer};
 use crate::tls::Transport;
 
 const HTTP_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -69,7 +72,9 @@ pub(super) enum Phase {
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) id: ClientId,
-    stream: Transport,
+    pub(super) stream: Stream,
+    /// A proxy has asked to share the socket, so this client is gone.
+    pub(super) is_shared: bool,
     conversation: Conversation,
     pub(super) account: Account,
     backlog: Backlog,
@@ -95,7 +100,7 @@ pub(super) struct Client {
     pub(super) in_changed: bool,
     received_bytes: u64,
     sent_bytes: u64,
-    /// Whether the socket is registered for writability.
+    /// Whether it has output that must wait until its stream has space.
     waits_writable: bool,
     last_active: Instant,
     /// When the connection is closed unconditionally.
@@ -110,6 +115,7 @@ pub(super) struct Client {
 #[derive(Default, Debug)]
 pub(super) struct Shared {
     pub(super) ledger: Ledger,
+    pub(super) connections: SharedConnections,
     /// Bytes read from clients since the start.
     pub(super) input_bytes: u64,
     /// Bytes written to clients since the start.
@@ -132,13 +138,14 @@ pub(super) struct Shared {
 impl Client {
     pub(super) fn new(
         id: ClientId,
-        stream: Transport,
+        stream: Stream,
         conversation: Conversation,
         now: Instant,
     ) -> Client {
         Client {
             id,
             stream,
+            is_shared: false,
             conversation,
             account: Account::new(id),
             backlog: Backlog::default(),
@@ -171,7 +178,9 @@ impl Client {
         Traffic {
             received_bytes: self.received_bytes,
             sent_bytes: self.sent_bytes,
-            input_buffer_bytes: self.backlog.held_bytes() + self.conversation.held_bytes(),
+            input_buffer_bytes: self.stream.held_bytes()
+                + self.backlog.held_bytes()
+                + self.conversation.held_bytes(),
             reserved_bytes: self.conversation.reserved_bytes(),
             output_buffer_bytes: self.account.output.pending_bytes(),
         }
@@ -197,7 +206,7 @@ impl Client {
         } else if self.received_bytes == 0 && self.in_ready {
             Occupant::Arriving
         } else {
-            let has_sent = self.received_bytes > 0 || self.stream.is_in_handshake();
+            let has_sent = self.received_bytes > 0 || self.stream.is(Transport::is_in_handshake);
             let is_busy = self.in_ready || self.conversation.awaited() > 0;
             let active_at = if is_busy { now } else { self.last_active };
             Occupant::of(self.conversation.purpose(), has_sent, active_at)
@@ -212,22 +221,43 @@ impl Client {
     /// Closes a connection in the reserve at once, with an error if it can take one.
     pub(super) fn turn_away(&mut self, shared: &mut Shared) {
         shared.turned_away += u64::from(self.phase == Phase::Open);
-        if self.phase == Phase::Open && self.is_flushed() {
+        if self.phase == Phase::Open
+            && self.is_flushed()
+            && let Stream::Socket(socket) = &mut self.stream
+        {
             let mut refusal = Vec::new();
             self.conversation.abort(TOO_MANY, &mut refusal);
             // Best effort: such a short message fits in an empty send buffer.
-            let _ = self.stream.write(&refusal).and_then(|_| self.stream.flush());
+            let _ = socket.write(&refusal).and_then(|_| socket.flush());
         }
         self.cut_off();
     }
 
+    /// Handles what its proxy has sent on its channel, as the poll does for a socket.
+    #[inline]
+    pub(super) fn signal(&mut self, signal: Signal<'_>) {
+        let Stream::Channel(channel) = &mut self.stream else { unreachable!("it has a channel") };
+        match signal {
+            Signal::Data(_) if channel.is_ended || self.phase == Phase::Gone => {}
+            Signal::Data(data) => channel.input.extend(data),
+            Signal::Close | Signal::Reset => {
+                (channel.connection, channel.is_ended, self.waits_writable) = (None, true, false)
+            }
+            _ => channel.is_ended = true,
+        }
+        (self.readable, self.read_closed) = (true, channel.is_ended);
+        if signal == Signal::Reset {
+            self.cut_off();
+        }
+    }
+
     pub(super) fn has_unread_tls_hello(&self) -> bool {
-        self.stream.has_unread_hello()
+        self.stream.is(Transport::has_unread_hello)
     }
 
     /// Whether the next read would work on a TLS handshake.
     pub(super) fn needs_handshake(&self) -> bool {
-        self.stream.is_in_handshake() || self.stream.has_unread_hello()
+        self.stream.is(Transport::is_in_handshake) || self.stream.is(Transport::has_unread_hello)
     }
 
     /// Starts or ends the time limit for the handshake and the login, and resumes the timeouts.
@@ -236,7 +266,7 @@ impl Client {
             self.untrusted_since = self.untrusted_since.map(|since| since.after(waited));
             self.last_active = now.min(self.last_active.after(waited));
         }
-        let is_trusted = is_authenticated && !self.stream.awaits_handshake();
+        let is_trusted = is_authenticated && !self.stream.is(Transport::awaits_handshake);
         self.untrusted_since = (!is_trusted).then(|| self.untrusted_since.unwrap_or(now));
     }
 
@@ -249,7 +279,7 @@ impl Client {
 
     /// Whether no reply waits for the socket.
     pub(super) fn is_flushed(&self) -> bool {
-        self.account.output.pending_bytes() == 0 && !self.stream.wants_write()
+        self.account.output.pending_bytes() == 0 && !self.stream.is(Transport::wants_write)
     }
 
     /// Whether it has no command outstanding, and at most the start of one.
@@ -286,9 +316,10 @@ impl Client {
     #[inline]
     pub(super) fn settle(&mut self, ledger: &mut Ledger) {
         let backlog_bytes = if self.skipped.is_some() { 0 } else { self.backlog.held_bytes() };
+        let input_bytes = backlog_bytes + self.stream.held_bytes();
         match self.phase {
             Phase::Gone => ledger.release(&mut self.account),
-            _ => ledger.settle(&mut self.account, &self.conversation, backlog_bytes),
+            _ => ledger.settle(&mut self.account, &self.conversation, input_bytes),
         }
     }
 
@@ -376,7 +407,7 @@ impl Client {
         let is_trusted = self.untrusted_since.is_none();
         if !is_trusted
             && self.phase == Phase::Open
-            && self.account.buffered_bytes() > UNTRUSTED_BYTES
+            && self.account.buffered_bytes() > UNTRUSTED_BYTES + self.stream.held_bytes()
         {
             self.abort(TOO_MUCH_UNTRUSTED, now, shared);
         }
@@ -388,11 +419,11 @@ impl Client {
                 continue;
             }
             let window = scratch.len().min(budget);
-            let was_handshaking = self.stream.is_handshaking();
+            let was_handshaking = self.stream.is(Transport::is_handshaking);
             let result = self.stream.read(&mut scratch[..window]);
             if was_handshaking
-                && !self.stream.is_handshaking()
-                && let Some(certificate) = self.stream.certificate()
+                && !self.stream.is(Transport::is_handshaking)
+                && let Some(certificate) = self.stream.transport().and_then(Transport::certificate)
             {
                 shared.certified.push((self.id, crate::tls::common_name(certificate)));
                 // The first command can arrive with the handshake, and may be a large one.
@@ -418,7 +449,8 @@ impl Client {
                     // A short read has drained the socket (epoll(7)), but a reported end of stream
                     // must still be read. For a new connection, no poll has reported one yet.
                     let may_have_ended = self.read_closed || self.received_bytes == count as u64;
-                    self.readable = count == window || may_have_ended || self.stream.has_ended();
+                    self.readable =
+                        count == window || may_have_ended || self.stream.is(Transport::has_ended);
                     match self.phase {
                         Phase::Open if self.skipped.is_none() && self.account.is_paused() => {
                             self.backlog.push(&scratch[..count]);
@@ -434,8 +466,9 @@ impl Client {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::InvalidData => {
                     shared.violations += 1;
-                    shared.refusals.log(now, self.stream.socket.peer_addr().ok(), &error);
-                    if self.stream.is_plain() {
+                    let address = self.stream.transport().and_then(|it| it.socket.peer_addr().ok());
+                    shared.refusals.log(now, address, &error);
+                    if self.stream.is(Transport::is_plain) {
                         self.abort(
                             Invalid(400, "tls_required", "this port requires TLS"),
                             now,
@@ -448,6 +481,7 @@ impl Client {
                 Err(_) => self.phase = Phase::Gone,
             }
         }
+        self.stream.grant(&mut shared.connections, !is_trusted || shared.ledger.is_tight());
     }
 
     fn receive(&mut self, now: Instant, bytes: &[u8], inbox: &mut Inbox<'_>, shared: &mut Shared) {
@@ -491,7 +525,10 @@ impl Client {
                 shared.turned_away += u64::from(is_refused);
                 self.finish_reading();
             }
-            Flow::Violated => {
+            Flow::Shared if self.stream.transport().is_some() => {
+                (self.is_shared, self.phase) = (true, Phase::Gone)
+            }
+            Flow::Violated | Flow::Shared => {
                 shared.violations += 1;
                 self.close(now);
             }
@@ -501,7 +538,7 @@ impl Client {
     /// An HTTP connection is not read during a request, so the node would not see its end, and would
     /// give a lock to a client that has gone.
     pub(super) fn report_departed_waiter(&self, shared: &mut Shared) {
-        let has_ended = self.read_closed || self.stream.has_ended();
+        let has_ended = self.read_closed || self.stream.is(Transport::has_ended);
         if has_ended && self.conversation.http().is_some_and(Session::awaits_lock) {
             shared.half_closed.push(self.id);
         }
@@ -512,7 +549,7 @@ impl Client {
     fn finish_reading(&mut self) {
         self.phase = Phase::Finishing;
         if self.conversation.awaited() > 0 {
-            sockets::shorten_keepalive(&self.stream.socket);
+            self.stream.transport().inspect(|it| sockets::shorten_keepalive(&it.socket));
         }
     }
 
@@ -583,11 +620,11 @@ impl Client {
             && self.is_idle()
             && self.conversation.held_bytes() == 0
             && !self.readable
-            && self.stream.socket.peek(&mut [0]).is_err()
+            && !self.stream.has_input()
     }
 
     pub(super) fn set_cork(&self, is_corked: bool) {
-        sockets::set_cork(&self.stream.socket, is_corked);
+        self.stream.transport().inspect(|it| sockets::set_cork(&it.socket, is_corked));
     }
 
     /// Ends the connection at once.
@@ -607,8 +644,8 @@ impl Client {
             return;
         }
         let before = shared.output_bytes;
-        let flushed =
-            self.account.flush(&mut shared.ledger, &mut self.stream, &mut shared.output_bytes);
+        let writer = &mut Writer(&mut self.stream, &mut shared.connections);
+        let flushed = self.account.flush(&mut shared.ledger, writer, &mut shared.output_bytes);
         self.sent_bytes += shared.output_bytes - before;
         if shared.output_bytes > before {
             // The client is still reading, so don't truncate a reply because its link is slow.
@@ -617,33 +654,21 @@ impl Client {
                 self.deadline = now.after(limits::CLIENT_CLOSE_TIMEOUT);
             }
         }
-        let (waits_writable, is_paused) = match flushed {
-            Ok(flushed) => (flushed != Flushed::All, flushed == Flushed::Paused),
-            Err(_) => {
-                self.phase = Phase::Gone;
-                return;
-            }
-        };
-        // Registering again makes the poll report a socket that is still writable.
-        if is_paused || waits_writable != self.waits_writable {
-            let interest = match waits_writable {
-                true => Interest::READABLE | Interest::WRITABLE,
-                false => Interest::READABLE,
-            };
-            if registry.reregister(&mut self.stream.socket, token, interest).is_err() {
-                self.phase = Phase::Gone;
-                return;
-            }
-            self.waits_writable = waits_writable;
-        }
-        if !waits_writable {
-            self.finish(now);
+        let flushed = flushed.and_then(|flushed| {
+            let (state, poll) = ((flushed, self.waits_writable), (registry, token));
+            self.stream.await_space(state, poll, &mut shared.connections).map(|()| flushed)
+        });
+        self.waits_writable = !matches!(flushed, Ok(Flushed::All));
+        match flushed {
+            Ok(Flushed::All) => self.finish(now, shared),
+            Ok(_) => {}
+            Err(_) => self.phase = Phase::Gone,
         }
     }
 
     /// Runs once all output is written, and shuts down a closing connection that is owed no
     /// replies.
-    fn finish(&mut self, now: Instant) {
+    fn finish(&mut self, now: Instant, shared: &mut Shared) {
         if self.skipped.is_some() && !self.has_backlog() && self.conversation.awaited() == 0 {
             self.deadline = self.deadline.min(now.after(limits::CLIENT_CLOSE_TIMEOUT));
         }
@@ -651,7 +676,7 @@ impl Client {
         if self.phase == Phase::Open || owed {
             return;
         }
-        if self.stream.close_write().is_err() || self.read_ended {
+        if self.stream.close_write(&mut shared.connections).is_err() || self.read_ended {
             self.phase = Phase::Gone;
             return;
         }

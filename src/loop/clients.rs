@@ -3,6 +3,8 @@
 //! This module provides fairness and backpressure. Each queue holds only the connections that need
 //! work, and a normal turn does not scan the others, so 10,000 idle connections cost only memory.
 
+mod channels;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,6 +32,8 @@ use slab::Slab;
 use super::client::{Allowance, Client, Phase, Shared};
 use super::handshakes::Handshakes;
 use super::listener::Port;
+use crate::shared_connections::FIRST_SLOT;
+use crate::stream::Stream;
 use crate::tls::{NodeTls, Transport};
 
 /// All client connections.
@@ -168,15 +172,30 @@ impl Clients {
             it.set_ip(it.ip().to_canonical());
             it
         });
-        let mut conversation = match port {
+        let conversation = match port {
             Port::Http => Conversation::over_http(),
             _ => Conversation::default(),
         };
         sockets::tune_client(&stream);
-        let slot = self.slots.vacant_key();
-        let token = Token(self.first_token + slot);
+        let token = Token(self.first_token + self.slots.vacant_key());
         registry.register(&mut stream, token, Interest::READABLE).ok()?;
+        let tls = self.tls.as_ref().filter(|_| port != Port::Unix).map(|tls| {
+            let mode = if port == Port::Http { tls.settings.http } else { tls.settings.client };
+            (&tls.for_clients, mode)
+        });
+        let stream = Stream::Socket(Transport::accepted(stream, tls));
+        Some(self.insert(port, stream, conversation, [address, local_address], now))
+    }
 
+    fn insert(
+        &mut self,
+        port: Port,
+        stream: Stream,
+        mut conversation: Conversation,
+        [address, local_address]: [SocketAddr; 2],
+        now: Instant,
+    ) -> (ClientId, ClientInfo) {
+        let slot = self.slots.vacant_key();
         self.accepted += 1;
         let id = ClientId {
             slot: u32::try_from(slot).expect("max_clients is far below 2^32"),
@@ -193,18 +212,17 @@ impl Clients {
                 self.settle(other);
             }
         }
-        let tls = self.tls.as_ref().filter(|_| port != Port::Unix).map(|tls| {
-            (&tls.for_clients, if is_http { tls.settings.http } else { tls.settings.client })
-        });
-        let stream = Transport::accepted(stream, tls);
         let inserted = self.slots.insert(Client::new(id, stream, conversation, now));
         assert_eq!(inserted, slot);
         self.settle(id);
-        Some((id, ClientInfo { id: self.accepted, address, local_address }))
+        (id, ClientInfo { id: self.accepted, address, local_address })
     }
 
     /// Handles a poll event for the connection in `slot`.
     pub(super) fn on_event(&mut self, slot: usize, event: &Event) {
+        if let Some(slot) = slot.checked_sub(FIRST_SLOT) {
+            return self.shared.connections.on_event(slot, event);
+        }
         let Some(client) = self.slots.get_mut(slot) else {
             return;
         };
@@ -230,9 +248,9 @@ impl Clients {
             || self.handshakes.waiting() > 0
     }
 
-    /// Whether the last turn left connections unflushed.
+    /// Whether the last turn left connections unflushed, or a shared one unread.
     pub(super) fn has_unflushed(&self) -> bool {
-        !self.dirty.is_empty() || !self.pushed.is_empty()
+        !self.dirty.is_empty() || !self.pushed.is_empty() || self.shared.connections.have_work()
     }
 
     /// Whether a dead connection has yet to be reported to the node.
@@ -471,6 +489,7 @@ impl Clients {
             }
         }
         assert_eq!(self.dirty.len(), left, "a flush never requeues a connection");
+        self.flush_channels(now, registry);
     }
 
     fn flush_client(&mut self, id: ClientId, now: Instant, registry: &Registry) {
@@ -499,18 +518,37 @@ impl Clients {
         &self.kept[before..]
     }
 
-    /// Removes and reports the dead connections that have no command in `requests`.
-    pub(super) fn remove_gone(&mut self, requests: &Requests, mut report: impl FnMut(ClientId)) {
+    /// Removes and reports the dead connections that have no command in `requests`. A proxy's socket
+    /// lives on as a shared connection.
+    pub(super) fn remove_gone(
+        &mut self,
+        requests: &Requests,
+        (registry, now): (&Registry, Instant),
+        mut report: impl FnMut(ClientId),
+    ) {
         if self.gone.is_empty() {
             return;
         }
         let senders: BTreeSet<ClientId> = requests.runs().map(|(client, _)| client).collect();
+        let mut has_adopted = false;
         for id in self.gone.extract_if(.., |id| !senders.contains(id)) {
             let client = self.slots.remove(id.slot as usize);
             assert_eq!(client.id, id, "a slot is reused only after removal");
             self.handshakes.remove(id);
             self.places.leave(id);
             report(id);
+            let connections = &mut self.shared.connections;
+            match client.stream {
+                Stream::Channel(channel) => connections.release(&channel),
+                Stream::Socket(socket) if client.is_shared => {
+                    let poll = (registry, self.first_token);
+                    has_adopted |= connections.adopt(socket, &self.host, poll, now).is_ok();
+                }
+                Stream::Socket(_) => {}
+            }
+        }
+        if has_adopted {
+            self.sweep_connections(now, |_| false);
         }
     }
 
@@ -532,10 +570,11 @@ impl Clients {
         is_authenticated: impl Fn(ClientId) -> bool,
         holds_up_others: impl Fn(ClientId) -> bool,
     ) {
-        if self.slots.is_empty() || now < self.sweep_at {
+        if now < self.deadline() {
             return;
         }
         self.sweep_at = now.after(limits::SWEEP_INTERVAL);
+        self.sweep_connections(now, &is_authenticated);
         let end = self.slots.capacity().min(self.sweep_from + limits::SWEEP_CLIENTS);
         for slot in self.sweep_from..end {
             let Some(client) = self.slots.get_mut(slot) else {
@@ -577,7 +616,8 @@ impl Clients {
 
     /// When [`sweep`](Clients::sweep) is next due.
     pub(super) fn deadline(&self) -> Instant {
-        if self.slots.is_empty() { Instant::NEVER } else { self.sweep_at }
+        let is_unused = self.slots.is_empty() && self.shared.connections.slots.is_empty();
+        if is_unused { Instant::NEVER } else { self.sweep_at }
     }
 
     /// The counters for `INFO`.
@@ -594,7 +634,9 @@ impl Clients {
     /// Whether all output is written and no close is queued. This scans every connection, so it is
     /// used only at shutdown.
     pub(super) fn all_flushed(&self) -> bool {
-        self.dirty.is_empty() && self.slots.iter().all(|(_, client)| client.is_flushed())
+        self.dirty.is_empty()
+            && self.slots.iter().all(|(_, client)| client.is_flushed())
+            && self.shared.connections.are_flushed()
     }
 
     /// Updates a connection's buffer accounting and adds it to the queues that its state requires.

@@ -91,7 +91,9 @@ impl Bench {
 
     fn gone(&mut self) -> Vec<ClientId> {
         let mut gone = Vec::new();
-        self.clients.remove_gone(&Requests::default(), |id| gone.push(id));
+        self.clients.remove_gone(&Requests::default(), (self.poll.registry(), self.now), |id| {
+            gone.push(id)
+        });
         gone
     }
 }

@@ -65,6 +65,7 @@ impl Server {
             None => {}
         }
         (self.clients.tls, self.certificates_stamp, self.refused_stamp) = (tls, loaded_at, None);
+        self.clients.retire_connections();
         self.peers.set_tls(self.clients.tls.clone(), self.now);
         if let Some(tls) =
             self.clients.tls.as_ref().filter(|tls| tls.expiry < self.clock.wall().0 / 1000)

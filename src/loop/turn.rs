@@ -169,13 +169,19 @@ impl Server {
 
     /// To the node, a dead connection is only half closed until its writes are routed.
     fn remove_gone(&mut self) {
-        let Server { clients, node, requests, effects, now, .. } = self;
+        let Server { clients, node, requests, effects, poll, now, .. } = self;
         for &client in clients.keep_gone(|id| node.has_unrouted_write(id)) {
             node.handle(*now, Input::HalfClosed { client }, effects);
         }
-        clients.remove_gone(requests, |client| {
+        clients.remove_gone(requests, (poll.registry(), *now), |client| {
             node.handle(*now, Input::ClientGone { client }, effects)
         });
+    }
+
+    fn report_certificates(&mut self) {
+        for (client, name) in self.clients.take_certified() {
+            self.handle(Input::Certified { client, name });
+        }
     }
 
     /// Whether to read from clients. Connections being closed at shutdown are always read, because
@@ -624,6 +630,11 @@ impl Steps for Server {
     /// commands stay in the sockets and TCP applies backpressure.
     fn read_clients(&mut self) {
         self.clients.ledger().follow(&self.node);
+        let admits = self.stop_deadline.is_none();
+        for (client, info) in self.clients.read_channels(self.now, &mut self.scratch, admits) {
+            self.handle(Input::ClientArrived { client, info });
+        }
+        self.report_certificates();
         let tls = &self.node.settings().tls;
         self.clients.policy.requires_auth =
             self.node.requires_auth() || tls.requires_certificate(tls.http);
@@ -638,9 +649,7 @@ impl Steps for Server {
                 |id| self.node.is_authenticated(id),
                 |id, partial, taken| self.node.read_allowance(id, partial, taken),
             );
-            for (client, name) in self.clients.take_certified() {
-                self.handle(Input::Certified { client, name });
-            }
+            self.report_certificates();
             throttled.into_iter().for_each(|client| self.handle(Input::Throttled { client }));
         }
         let bytes = self.clients.ledger().large.largest_command_bytes();

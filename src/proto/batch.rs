@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! server u64 | incarnation u64 | admitted u64 | epoch u64 | seq u64 | status u8 | count u32
+//! if the status has the flag 0x80: length u32 | the user of the commands that name none
 //! then for each command: code u16 | arguments u32 | bytes u32 | the encoded arguments
 //! ```
 
@@ -23,6 +24,8 @@ const STATUS_AT: usize = 40;
 const COUNT_AT: usize = 41;
 const HEADER_BYTES: usize = 45;
 const COMMAND_HEADER_BYTES: usize = 10;
+/// A flag in the status, from command set 10.
+const STATES_USER: u8 = 0x80;
 
 /// The code of commands that never enter the log.
 pub const NEVER_LOGGED: u16 = 0;
@@ -51,6 +54,8 @@ pub struct Batch<'a> {
     pub id: BatchId,
     /// Whether it still has its commands.
     pub standing: BatchStatus,
+    /// The user of the commands that name none, in the form of a wrapper. Empty for an anonymous one.
+    pub user: &'a [u8],
     count: u32,
     commands: &'a [u8],
 }
@@ -81,7 +86,7 @@ impl<'a> Batch<'a> {
             admitted: LogIndex(number(16)),
         };
         let id = BatchId { gateway, epoch: Boot(number(24)), seq: BatchSeq(number(32)) };
-        let status = match header[STATUS_AT] {
+        let status = match header[STATUS_AT] & !STATES_USER {
             0 => BatchStatus::Whole,
             1 => BatchStatus::GivenUp,
             2 => BatchStatus::RefusedDisk,
@@ -89,8 +94,8 @@ impl<'a> Batch<'a> {
             _ => return None,
         };
         let count = LittleEndian::read_u32(&header[COUNT_AT..]);
-        let commands = &payload[HEADER_BYTES..];
-        Some(Batch { id, standing: status, count, commands })
+        let (user, commands) = split_user(payload)?;
+        Some(Batch { id, standing: status, user, count, commands })
     }
 
     /// How many commands it carries.
@@ -131,6 +136,23 @@ impl<'a> Batch<'a> {
     }
 }
 
+/// The user that a payload states, and its encoded commands.
+#[inline]
+fn split_user(payload: &[u8]) -> Option<(&[u8], &[u8])> {
+    let rest = payload.get(HEADER_BYTES..)?;
+    if payload[STATUS_AT] & STATES_USER == 0 {
+        return Some((&[], rest));
+    }
+    let (length, rest) = rest.split_first_chunk()?;
+    rest.split_at_checked(u32::from_le_bytes(*length) as usize).filter(|(user, _)| !user.is_empty())
+}
+
+/// The user that a batch's payload states, or an empty name.
+#[inline]
+pub fn user_of(payload: &[u8]) -> &[u8] {
+    split_user(payload).unwrap_or_default().0
+}
+
 /// Takes the next command from `rest`: its code, declared argument count and encoded arguments.
 /// Leaves `rest` unchanged if there is no complete command.
 fn next_command<'a>(rest: &mut &'a [u8]) -> Option<(u16, u32, &'a [u8])> {
@@ -158,6 +180,22 @@ impl Default for BatchBuilder {
 }
 
 impl BatchBuilder {
+    /// A batch whose commands run as `user` unless they name another; see [`Batch::user`].
+    pub fn of_user(user: &[u8]) -> BatchBuilder {
+        let mut builder = BatchBuilder::default();
+        if !user.is_empty() {
+            builder.bytes[STATUS_AT] = STATES_USER;
+            crate::args::push_arg(&mut builder.bytes, user);
+        }
+        builder
+    }
+
+    /// The user that it states.
+    #[inline]
+    pub fn user(&self) -> &[u8] {
+        user_of(&self.bytes)
+    }
+
     /// Adds a command.
     pub fn push(&mut self, code: u16, args: &Args<'_>) {
         let encoded = args.encoded();
@@ -200,7 +238,7 @@ impl BatchBuilder {
         for (position, number) in numbers.into_iter().enumerate() {
             LittleEndian::write_u64(&mut bytes[position * 8..], number);
         }
-        bytes[STATUS_AT] = status.unwrap_or(BatchStatus::Whole) as u8;
+        bytes[STATUS_AT] |= status.unwrap_or(BatchStatus::Whole) as u8;
         LittleEndian::write_u32(&mut bytes[COUNT_AT..], count);
         // The payload stays in the log for a long time, so release the spare capacity.
         bytes.shrink_to_fit();
@@ -210,7 +248,7 @@ impl BatchBuilder {
 
 /// Whether an entry changes users.
 pub fn changes_users(entry: &Entry) -> bool {
-    let mut rest = entry.payload.get(HEADER_BYTES..).unwrap_or_default();
+    let (_, mut rest) = split_user(&entry.payload).unwrap_or_default();
     entry.kind == EntryKind::Batch
         && std::iter::from_fn(|| next_command(&mut rest)).any(|(code, ..)| code == ACL_CODE)
         || matches!(EmptyPayload::of(entry), Some(EmptyPayload::PasswordRequired))
@@ -218,7 +256,7 @@ pub fn changes_users(entry: &Entry) -> bool {
 
 /// The commands of a payload that is known to be a valid batch.
 pub fn commands_of(payload: &[u8]) -> impl Iterator<Item = BatchCommand<'_>> {
-    let mut rest = payload.get(HEADER_BYTES..).unwrap_or_default();
+    let (_, mut rest) = split_user(payload).unwrap_or_default();
     std::iter::from_fn(move || next_command(&mut rest))
         .map(|(code, count, encoded)| BatchCommand { code, args: Args::new(count, encoded) })
 }
@@ -242,7 +280,7 @@ mod tests {
     }
 
     fn sample() -> Bytes {
-        let mut builder = BatchBuilder::default();
+        let mut builder = BatchBuilder::of_user(b"app");
         for key in [&b"a"[..], b"bb"] {
             let mut encoded = Vec::new();
             push_arg(&mut encoded, b"incr");
@@ -256,7 +294,7 @@ mod tests {
     fn decode_returns_what_the_builder_wrote() {
         let payload = sample();
         let batch = Batch::decode(&payload).expect("built just now");
-        assert_eq!(batch.id, id(9));
+        assert_eq!((batch.id, batch.user), (id(9), &b"app"[..]));
         assert_eq!(batch.standing, BatchStatus::Whole);
         let keys: Vec<_> = batch.commands().map(|c| (c.code, c.args.get(1))).collect();
         assert_eq!(keys, [(7, Some(&b"a"[..])), (7, Some(&b"bb"[..]))]);

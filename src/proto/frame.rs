@@ -55,6 +55,8 @@ pub enum FrameKind {
     ClientRequest = 4,
     /// The request's [`ClientTag`], then its RESP reply or the next chunk of it: see [`FLAG_MORE`].
     ClientReply = 5,
+    /// Records of the channels that share a proxy's connection; see `channel_record.rs`.
+    Channels = 6,
 }
 
 impl FrameKind {
@@ -66,6 +68,7 @@ impl FrameKind {
             3 => Some(FrameKind::Peer),
             4 => Some(FrameKind::ClientRequest),
             5 => Some(FrameKind::ClientReply),
+            6 => Some(FrameKind::Channels),
             _ => None,
         }
     }
@@ -134,7 +137,7 @@ pub fn encode_frame(
 }
 
 /// Fills in the header of a frame whose payload has been written.
-fn write_header(kind: FrameKind, flags: u8, frame: &mut [u8]) {
+pub(crate) fn write_header(kind: FrameKind, flags: u8, frame: &mut [u8]) {
     write_fields(kind, flags, frame.len() - HEADER_BYTES, frame);
     let checksum = super::crc32::hash(&frame[CHECKED_FROM..]);
     LittleEndian::write_u32(&mut frame[4..8], checksum);
@@ -239,6 +242,11 @@ impl FrameDecoder {
     /// The number of buffered bytes of an incomplete frame.
     pub fn pending_bytes(&self) -> usize {
         if self.handed_out { 0 } else { self.partial.len() }
+    }
+
+    /// The size of its buffer.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.partial.capacity()
     }
 
     /// Frees the buffer of the frame that was returned last, for a caller with many idle decoders.

@@ -22,6 +22,8 @@ pub enum Role {
     Peer = 1,
     /// A client, or the node that answers one.
     Client = 2,
+    /// A proxy that wants to open channels. It sends nothing more until the node has answered.
+    Proxy = 3,
 }
 
 impl Role {
@@ -29,6 +31,7 @@ impl Role {
         match code {
             1 => Some(Role::Peer),
             2 => Some(Role::Client),
+            3 => Some(Role::Proxy),
             _ => None,
         }
     }

@@ -19,7 +19,7 @@
 //! |---|---|
 //! | The log | [`entry`], [`batch`], [`upload`], [`empty_payload`], [`wall_offset`], `stored_log` |
 //! | Files | [`snapshot`], `snapshot_encoder`, `snapshot_decoder`, `record`, `log_archive`, `scrub` |
-//! | Connections | [`frame`], [`hello`], [`address`], `trust` |
+//! | Connections | [`frame`], [`hello`], [`address`], `trust`, `channels`, `channel_record` |
 //! | Peers | [`message`], [`admin`], `peer_message`, `peer_note`, `subscriber_count` |
 //! | Requests | [`args`], `resp`, `inline`, `http` |
 //! | Replies | [`reply`], [`reply_decoder`], [`proxy`], `kept_reply`, `unready` |
@@ -38,6 +38,10 @@ pub mod admin;
 pub mod args;
 pub mod batch;
 pub mod cache_keys;
+#[cfg(feature = "server")]
+pub mod channel_record;
+#[cfg(feature = "server")]
+pub mod channels;
 pub mod crc32;
 pub mod empty_payload;
 pub mod entry;

@@ -12,7 +12,6 @@
 use std::time::Duration;
 
 use log::Level;
-use raftkv_base::command_sets::PREVIOUS_RELEASE;
 use raftkv_base::limits;
 use raftkv_base::types::{Instant, Lineage};
 use raftkv_client::failover::is_endpoint;
@@ -21,11 +20,12 @@ use raftkv_proto::unready::{DRAINING, denied};
 
 use super::Settings;
 use super::following::Followed;
-use super::io::{Effect, Io, SocketId};
+use super::io::{Io, SocketId};
 use super::node::{Condition, Member, Needs, Node, NodeReport, Status};
-use super::wire::Wire;
 
 const MOVE_ADVICE: &str = "to move to that cluster, restart the proxy with only its addresses";
+const OUTDATED: &str = "it runs an older release than this proxy; upgrade the nodes before their proxies, and \
+                        roll the proxies back first";
 
 /// What connections must react to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -141,11 +141,6 @@ impl Cluster {
         found.map_or(Usability::Replaced, |(_, usability)| *usability)
     }
 
-    /// Whether a link that was opened at `since` leads to a process that no longer exists.
-    pub(crate) fn has_restarted(&self, key: u64, link: &Wire, since: Instant) -> bool {
-        self.nodes.iter().any(|node| node.key() == key && node.has_restarted(link, since))
-    }
-
     /// Records that a node has sent something to a client.
     pub(crate) fn heard_from(&mut self, key: u64, now: Instant) {
         self.nodes.iter_mut().filter(|node| node.key() == key).for_each(|node| node.heard_at = now);
@@ -160,9 +155,9 @@ impl Cluster {
         self.usability.iter().filter(|(_, it)| *it == Usability::Usable).count()
     }
 
-    /// The key and address of the best node that is not among `tried`. One that cannot serve writes
-    /// is chosen only if no node can, and `may_be_unavailable`.
-    pub(crate) fn choose(&self, tried: &[u64], may_be_unavailable: bool) -> Option<(u64, &str)> {
+    /// The best node that is not among `tried`. One that cannot serve writes is chosen
+    /// only if no node can, and `may_be_unavailable`.
+    pub(crate) fn choose(&self, tried: &[u64], may_be_unavailable: bool) -> Option<&Node> {
         let accepts_any = may_be_unavailable && self.usable_count() == 0;
         let wanted = if accepts_any { Usability::Reachable } else { Usability::Usable };
         let candidates = self
@@ -172,7 +167,7 @@ impl Cluster {
         let nearest = candidates.clone().filter_map(|node| node.round_trip).min()?;
         let near = candidates
             .filter(|it| it.round_trip <= Some(nearest + nearest / 4 + limits::PROXY_NEAR));
-        near.min_by_key(|node| !node.is_leader).map(|node| (node.key(), &*node.address))
+        near.min_by_key(|node| !node.is_leader)
     }
 
     fn needs(&self) -> Needs {
@@ -417,7 +412,7 @@ impl Cluster {
         }
     }
 
-    /// Updates each node's usability, logs the changes, and exits if the cluster is too old.
+    /// Updates each node's usability, and logs the changes.
     fn review(&mut self, io: &mut Io, now: Instant) {
         let usability: Vec<_> =
             self.nodes.iter().map(|node| (node.key(), self.judge(node))).collect();
@@ -445,15 +440,8 @@ impl Cluster {
         if usability != self.usability {
             (self.usability, self.change) = (usability, self.change.max(Change::Nodes));
         }
-        let best = self.choose(&[], false).and_then(|(key, _)| self.node(key));
+        let best = self.choose(&[], false);
         self.lease_leader = best.filter(|it| it.is_leader && it.reads_by_lease).map(Node::key);
-        let is_outdated = |node: &&Node| {
-            node.condition == Condition::Outdated
-                && now.since(node.since) >= limits::PROXY_OUTDATED_GRACE
-        };
-        if let (false, Some(node)) = (self.is_confirmed, self.nodes.iter().find(is_outdated)) {
-            io.effects.push(Effect::Exit(format!("node {}: {}", node.address, outdated())));
-        }
     }
 
     fn problem(&self, node: &Node) -> Option<String> {
@@ -462,7 +450,7 @@ impl Cluster {
             _ if self.is_usable(node) => return node.refusal.clone(),
             Condition::Unknown => "it has not answered yet".to_owned(),
             Condition::Down(reason) | Condition::Unavailable(_, reason) => reason.clone(),
-            Condition::Outdated => outdated(),
+            Condition::Outdated => OUTDATED.to_owned(),
             Condition::Ready if self.followed.is_replaced(&self.nodes, node) => {
                 "another cluster has taken over from its own; to return to it, fence and unfence \
                  it, as docs/REGIONS.md explains"
@@ -487,11 +475,4 @@ impl Cluster {
         };
         self.nodes.iter().map(report).collect()
     }
-}
-
-fn outdated() -> String {
-    format!(
-        "this proxy needs raftkv {PREVIOUS_RELEASE} or later on every node; upgrade the cluster, \
-         and run `rkv-cli raft finalize` if the upgrade is held"
-    )
 }

@@ -1,11 +1,10 @@
 //! A control connection to a node, which carries one probe at a time.
 //!
-//! A probe ends with `PROXY STATUS`. A login and a `PROXY CHECK` of some links may precede it.
+//! A probe ends with `PROXY STATUS`. A login may precede it.
 
 use std::collections::VecDeque;
 
 use raftkv_base::types::Instant;
-use raftkv_proto::proxy::{LinkName, LinkState};
 use raftkv_proto::reply_decoder::Value;
 
 use super::answer::values;
@@ -16,7 +15,6 @@ use super::wire::{Incoming, Wire};
 #[derive(Debug)]
 enum Expected {
     Login,
-    Check(Vec<SocketId>),
     Status,
 }
 
@@ -24,7 +22,6 @@ enum Expected {
 pub(super) struct Answered {
     pub(crate) asked_at: Instant,
     pub(crate) status: Option<Value>,
-    pub(crate) links: Vec<(SocketId, LinkState)>,
 }
 
 #[derive(Debug)]
@@ -34,16 +31,15 @@ pub(super) struct Control {
     /// When the unanswered probe was sent, if there is one.
     pub(crate) asked_at: Option<Instant>,
     expected: VecDeque<Expected>,
-    links: Vec<(SocketId, LinkState)>,
     /// The result of the proxy's own login, once it has been tried.
     pub(crate) login: Option<Result<(), String>>,
 }
 
 impl Control {
     pub(crate) fn open(io: &mut Io, socket: SocketId, address: &str, now: Instant) -> Control {
-        let (asked_at, expected, links, login) = Default::default();
+        let (asked_at, expected, login) = Default::default();
         let wire = Wire::open(io, socket, address);
-        Control { wire, opened_at: now, asked_at, expected, links, login }
+        Control { wire, opened_at: now, asked_at, expected, login }
     }
 
     pub(crate) fn probe(
@@ -51,17 +47,11 @@ impl Control {
         io: &mut Io,
         now: Instant,
         login: Option<&[Vec<u8>; 2]>,
-        links: Vec<SocketId>,
         keeps_history: bool,
     ) {
         if let Some([user, password]) = login {
             self.wire.send_own(&[b"AUTH", user, password]);
             self.expected.push_back(Expected::Login);
-        }
-        if !links.is_empty() {
-            let names: Vec<LinkName> = links.iter().map(|link| io.name_of(*link)).collect();
-            self.wire.send_own(&[b"PROXY", b"CHECK", names.as_flattened()]);
-            self.expected.push_back(Expected::Check(links));
         }
         self.wire.send_own(&[b"PROXY", b"STATUS", if keeps_history { b"1" } else { b"0" }]);
         self.expected.push_back(Expected::Status);
@@ -77,15 +67,9 @@ impl Control {
                 (None, _) => {}
                 (Some(Expected::Login), Some(Value::Error(text))) => self.login = Some(Err(text)),
                 (Some(Expected::Login), _) => self.login = Some(Ok(())),
-                (Some(Expected::Check(links)), Some(Value::Bulk(states))) => {
-                    let states = states.as_chunks().0.iter().map(LinkState::decode);
-                    self.links = links.into_iter().zip(states).collect();
-                }
-                (Some(Expected::Check(_)), _) => {}
                 (Some(Expected::Status), status) => {
                     let asked_at = self.asked_at.take().expect("a probe is unanswered");
-                    let links = std::mem::take(&mut self.links);
-                    return Ok(Some(Answered { asked_at, status, links }));
+                    return Ok(Some(Answered { asked_at, status }));
                 }
             }
         }

@@ -2,10 +2,13 @@
 
 use raftkv_proto::proxy::LinkName;
 
+use super::shared::SharedConnection;
+
 /// Identifies a socket. An ID is not reused while events for its socket can still arrive.
 ///
-/// The high bits are the socket's owner: a client connection or a node. The low bits count the
-/// owner's links, and are 0 for a client's own socket.
+/// The high bits are the socket's owner: a client connection, a node or a shared connection. The low
+/// bits count the owner's links, and are 0 for a client's own socket. A client's link is a channel, so
+/// the driver never sees its ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SocketId(pub u64);
 
@@ -43,12 +46,10 @@ pub enum Effect {
     CloseWrite(SocketId),
     /// Close a socket. A client first gets its remaining output.
     Close(SocketId),
-    /// Close a link and discard its unsent output, so that the kernel cannot deliver it later.
+    /// Close a socket and discard its unsent output, so that the kernel cannot deliver it later.
     Reset(SocketId),
     /// Log a line.
     Log(log::Level, String),
-    /// Exit with this error.
-    Exit(String),
 }
 
 /// Prepares a buffer that [`Io::flush`] has emptied, so that it need not grow in many small steps.
@@ -60,17 +61,18 @@ pub(super) fn prepared(output: &mut Vec<u8>) -> &mut Vec<u8> {
     output
 }
 
-/// Collects effects and hands out socket IDs.
+/// Collects effects and the output of links, and hands out socket IDs.
 #[derive(Debug)]
 pub(super) struct Io {
     pub(crate) effects: Vec<Effect>,
+    pub(crate) shared: Vec<SharedConnection>,
     last_owner: u64,
     secret: u64,
 }
 
 impl Io {
     pub(crate) fn new(secret: u64, last_owner: u64) -> Io {
-        Io { effects: Vec::new(), last_owner, secret }
+        Io { effects: Vec::new(), shared: Vec::new(), last_owner, secret }
     }
 
     /// The name under which a node knows a link.

@@ -8,11 +8,12 @@
 //! application --RESP, loopback--> proxy --frames, sessions--> any node
 //! ```
 //!
-//! Each client connection has one *link* to a node. The node does all the work: permissions,
-//! transactions, blocking and RESP3. The proxy numbers the writes, keeps each command until it is
-//! answered, and remembers what has set the connection up. When a link fails, it opens another,
-//! repeats the set-up, and sends the unanswered commands again in order. A write keeps its number,
-//! so the cluster runs it once and repeats its reply. For example:
+//! Each client connection has one *link* to a node, which is a channel of a connection that all
+//! clients share. The node does all the work: permissions, transactions, blocking and RESP3. The
+//! proxy numbers the writes, keeps each command until it is answered, and remembers what has set the
+//! connection up. When a link fails, it opens another, repeats the set-up, and sends the unanswered
+//! commands again in order. A write keeps its number, so the cluster runs it once and repeats its
+//! reply. For example:
 //!
 //! | the client sends | node 1 gets | node 2 gets, after node 1 has died |
 //! |---|---|---|
@@ -24,13 +25,15 @@
 //! 1. reports what happens to each socket, with [`Proxy::accept`], [`Proxy::receive`],
 //!    [`Proxy::ended`] and [`Proxy::lost`];
 //! 2. calls [`Proxy::tick`] after it has read all of them, and again by [`Proxy::deadline`];
-//! 3. executes the [`Effect`]s from [`Proxy::take_effects`].
+//! 3. executes the [`Effect`]s from [`Proxy::take_effects`];
+//! 4. calls [`Proxy::flush_links`] before it waits.
 //!
 //! The proxy knows commands only by their declarations in `raftkv-commands`. Its modules are private:
 //!
 //! | file | job |
 //! |---|---|
 //! | `io`, `wire` | The effects; the framed protocol towards a node. |
+//! | `shared` | The connections that carry the links, and whether they still deliver. |
 //! | `control`, `node` | The probes of one node, and its health. |
 //! | `cluster` | The members, their lineage and the choice among them. |
 //! | `pool` | The sessions that no connection is using. |
@@ -54,6 +57,7 @@ mod node;
 mod pool;
 mod request;
 mod setup;
+mod shared;
 #[cfg(test)]
 mod tests;
 mod watched;
@@ -163,7 +167,6 @@ pub struct Proxy {
     /// When the log may next say that the limit on clients is reached.
     warn_at: Instant,
     timers: BTreeSet<(Instant, u64)>,
-    transient_bytes: usize,
     /// The connections with subscriptions or watches.
     listeners: usize,
     recounts: recount::Schedule,
@@ -195,6 +198,7 @@ impl Proxy {
                 caches: Default::default(),
                 lock_places: Default::default(),
                 buffer_bytes: 0,
+                transient_bytes: 0,
                 spare_buffers: Default::default(),
                 large_transfers: Vec::new(),
             },
@@ -202,7 +206,6 @@ impl Proxy {
             places: Places::new(limits::CLIENTS_MAX, u64::MAX),
             warn_at: Instant::ZERO,
             timers: BTreeSet::new(),
-            transient_bytes: 0,
             listeners: 0,
             recounts: Default::default(),
         }
@@ -251,7 +254,7 @@ impl Proxy {
             self.update(socket.owner(), |it, _| it.set_in_reserve(place != Place::Ordinary));
         }
         if let Place::Reserved { displaced } = place {
-            displaced.inspect(|id| _ = self.update(*id, Connection::turn_away));
+            displaced.inspect(|id| self.update(*id, Connection::turn_away));
             self.warn_of_limit(now);
         }
         socket
@@ -281,17 +284,15 @@ impl Proxy {
     /// Bytes have arrived on a socket.
     pub fn receive(&mut self, now: Instant, socket: SocketId, bytes: &[u8]) {
         self.set_time(now);
-        if !self.update(socket.owner(), |it, shared| it.receive(shared, socket, bytes)) {
+        if socket.is_client() {
+            self.update(socket.owner(), |it, shared| it.receive(shared, socket, bytes));
+        } else if self.is_shared(socket) {
+            self.receive_shared(socket, bytes);
+        } else {
             let Shared { settings, io, cluster, .. } = &mut self.shared;
             let status = cluster.receive(settings, io, now, socket, bytes);
             self.follow_cluster();
-            for (asked_at, links) in status.into_iter().map(|it| (it.asked_at, it.links)) {
-                for (link, state) in links {
-                    self.update(link.owner(), |it, shared| {
-                        it.checked(shared, link, asked_at, state)
-                    });
-                }
-            }
+            status.inspect(|status| self.judge_shared(socket.owner(), status.asked_at));
         }
         self.enforce_buffer_limit();
     }
@@ -306,7 +307,7 @@ impl Proxy {
     pub fn ended(&mut self, now: Instant, socket: SocketId) {
         self.set_time(now);
         match socket.is_client() {
-            true => _ = self.update(socket.owner(), Connection::end_input),
+            true => self.update(socket.owner(), Connection::end_input),
             false => self.lost(now, socket, "the node closed the connection"),
         }
     }
@@ -314,7 +315,11 @@ impl Proxy {
     /// A socket has failed, or could not be connected. The proxy will ask for it to be closed.
     pub fn lost(&mut self, now: Instant, socket: SocketId, cause: &str) {
         self.set_time(now);
-        if !self.update(socket.owner(), |it, shared| it.lose_socket(shared, socket, cause)) {
+        if socket.is_client() {
+            self.update(socket.owner(), |it, shared| it.lose_socket(shared, socket, cause));
+        } else if self.is_shared(socket) {
+            self.lose_shared(socket, cause);
+        } else {
             self.shared.cluster.lost(&mut self.shared.io, now, socket, cause);
             self.follow_cluster();
         }
@@ -330,16 +335,18 @@ impl Proxy {
     /// Records how much of a socket's output the kernel has not accepted yet.
     pub fn set_backlog(&mut self, now: Instant, socket: SocketId, bytes: usize) {
         self.set_time(now);
-        self.update(socket.owner(), |it, _| it.set_backlog(now, socket, bytes));
+        match self.shared.io.shared_mut(socket) {
+            Some(connection) => connection.channels.set_backlog(bytes),
+            None => self.update(socket.owner(), |it, _| it.set_backlog(now, bytes)),
+        }
     }
 
-    /// Whether the driver should read from a socket now.
+    /// Whether the driver should read from a socket now. Those to the nodes are always read.
     pub fn wants_input(&self, socket: SocketId) -> bool {
         // During a stop, a client that is not read would seem to have ended its pipeline.
-        let is_exempt = self.shared.stop.is_some() && socket.is_client();
-        let (now, bytes) = (self.shared.now, if is_exempt { 0 } else { self.transient_bytes });
+        let bytes = if self.shared.stop.is_some() { 0 } else { self.shared.transient_bytes };
         let entry = self.connections.get(&socket.owner());
-        entry.is_none_or(|entry| entry.connection.wants_input(now, socket, bytes))
+        entry.is_none_or(|entry| entry.connection.wants_input(self.shared.now, bytes))
     }
 
     /// Handles the timers that are due. All input that had arrived by `read_at` has been passed in.
@@ -351,6 +358,7 @@ impl Proxy {
         let Shared { settings, io, cluster, .. } = &mut self.shared;
         cluster.needs_history = self.listeners > 0;
         cluster.tick(settings, io, (read_at, now));
+        io.tick_shared(settings, read_at, now);
         self.follow_cluster();
         let due: Vec<_> = self.timers.range(..=(now, u64::MAX)).map(|(_, id)| *id).collect();
         for id in due {
@@ -366,6 +374,7 @@ impl Proxy {
         let first = self.timers.first().map_or(Instant::NEVER, |(time, _)| *time);
         first
             .min(self.shared.cluster.deadline(&self.shared.settings))
+            .min(self.shared.io.shared_deadline(&self.shared.settings))
             .min(self.shared.closures.deadline())
     }
 
@@ -387,6 +396,7 @@ impl Proxy {
     pub fn reload(&mut self, login: Option<[Vec<u8>; 2]>) {
         self.shared.settings.login = login;
         self.shared.cluster.renew();
+        self.shared.io.retire_shared();
     }
 
     /// Whether the client connection that a socket belongs to still exists. It can outlast the
@@ -425,9 +435,9 @@ impl Proxy {
         }
     }
 
-    /// Applies an event to a connection and lets it proceed. Returns whether it exists.
-    fn update(&mut self, id: u64, event: impl FnOnce(&mut Connection, &mut Shared)) -> bool {
-        let Some(entry) = self.connections.get_mut(&id) else { return false };
+    /// Applies an event to a connection and lets it proceed, if it still exists.
+    fn update(&mut self, id: u64, event: impl FnOnce(&mut Connection, &mut Shared)) {
+        let Some(entry) = self.connections.get_mut(&id) else { return };
         let (connection, shared) = (&mut entry.connection, &mut self.shared);
         event(connection, shared);
         connection.advance(shared);
@@ -443,8 +453,8 @@ impl Proxy {
         }
         shared.buffer_bytes = shared.buffer_bytes + bytes - entry.bytes;
         let transient_bytes = if is_over { 0 } else { connection.transient_bytes(shared.now) };
-        self.transient_bytes += transient_bytes;
-        self.transient_bytes -= std::mem::replace(&mut entry.transient_bytes, transient_bytes);
+        shared.transient_bytes += transient_bytes;
+        shared.transient_bytes -= std::mem::replace(&mut entry.transient_bytes, transient_bytes);
         self.listeners =
             self.listeners + usize::from(is_listening) - usize::from(entry.is_listening);
         (entry.bytes, entry.is_listening) = (bytes, is_listening);
@@ -459,7 +469,6 @@ impl Proxy {
                 entry.connection.set_in_reserve(false);
             }
         }
-        true
     }
 
     fn update_all(&mut self, event: impl Fn(&mut Connection, &mut Shared)) {
@@ -499,7 +508,7 @@ impl Proxy {
         let sum = |term: fn(&Entry) -> usize| entries().map(|entry| term(entry)).sum::<usize>();
         self.places.recount(self.connections.len());
         recount::same("the size of the buffers", shared.buffer_bytes, sum(|it| it.bytes));
-        recount::same("the transient bytes", self.transient_bytes, sum(|it| it.transient_bytes));
+        recount::same("the transient bytes", shared.transient_bytes, sum(|it| it.transient_bytes));
         recount::same(
             "the listeners",
             self.listeners,

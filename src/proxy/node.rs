@@ -9,21 +9,19 @@
 //! that answers replaces the main one. Only a spare logs in, because a node can delay a login, and
 //! must still be seen to answer probes.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use log::Level;
 use raftkv_base::limits;
-use raftkv_base::types::{Instant, Lineage, Nonce, ServerId};
+use raftkv_base::types::{Instant, Lineage, ServerId};
 use raftkv_proto::introduction::Introduction;
-use raftkv_proto::proxy::{CHECKED_LINKS, INTRODUCTION, Landmark, LinkState, UNFENCED_FROM};
+use raftkv_proto::proxy::{INTRODUCTION, Landmark, UNFENCED_FROM};
 use raftkv_proto::reply_decoder::Value;
 use raftkv_proto::unready::Unready;
 
 use super::Settings;
 use super::control::{Answered, Control};
 use super::io::{Io, SocketId};
-use super::wire::Wire;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
@@ -33,7 +31,7 @@ pub(super) enum Condition {
     Down(String),
     /// It answers, but cannot serve, for this reason.
     Unavailable(Unready, String),
-    /// It is older than the previous release, or its cluster's command set predates the proxy.
+    /// It is of an earlier release, which has no channels.
     Outdated,
     Ready,
 }
@@ -55,8 +53,6 @@ pub(super) struct Status {
     pub(crate) asked_at: Instant,
     /// Empty if the proxy may not list them.
     pub(crate) members: Vec<Member>,
-    /// The links that the probe has asked about.
-    pub(crate) links: Vec<(SocketId, LinkState)>,
 }
 
 /// A member of a node's cluster.
@@ -83,8 +79,6 @@ pub(super) struct Node {
     /// Whether the operator has named it. Otherwise it is forgotten when it leaves the cluster.
     pub(crate) is_seed: bool,
     pub(crate) server: Option<ServerId>,
-    /// The process that has last answered a probe, and when it first did.
-    process: Option<(Nonce, Instant)>,
     pub(crate) condition: Condition,
     /// When its condition last changed.
     pub(crate) since: Instant,
@@ -124,9 +118,6 @@ pub(super) struct Node {
     /// When a spare is opened, if the node answers.
     renew_at: Instant,
     next_probe: Instant,
-    probed_at: Instant,
-    /// The links that the next probe asks about.
-    unchecked: BTreeSet<SocketId>,
 }
 
 impl Node {
@@ -135,7 +126,6 @@ impl Node {
             address: address.to_owned(),
             is_seed,
             server: None,
-            process: None,
             condition: Condition::Unknown,
             since: Instant::ZERO,
             heard_at: Instant::ZERO,
@@ -159,8 +149,6 @@ impl Node {
             dialled_at: Instant::ZERO,
             renew_at: Instant::NEVER,
             next_probe: Instant::ZERO,
-            probed_at: Instant::ZERO,
-            unchecked: BTreeSet::new(),
         }
     }
 
@@ -171,13 +159,6 @@ impl Node {
 
     pub(crate) fn has_socket(&self, socket: SocketId) -> bool {
         self.main.iter().chain(&self.spare).any(|control| control.wire.socket == socket)
-    }
-
-    /// Whether another process has replaced the one that a link opened at `since` has reached. A
-    /// host that loses power closes no connection, and an idle link would never notice.
-    pub(crate) fn has_restarted(&self, link: &Wire, since: Instant) -> bool {
-        let processes = self.process.zip(link.nonce);
-        processes.is_some_and(|((nonce, seen_at), reached)| nonce != reached && since <= seen_at)
     }
 
     /// Whether it serves, but asks clients to leave.
@@ -259,16 +240,15 @@ impl Node {
         if read_at >= self.spare_deadline(settings, needs) {
             match &self.spare {
                 // The node has accepted it, so `CLIENT PAUSE` is holding its login.
-                Some(spare) if spare.wire.server.is_some() => {
+                Some(spare) if spare.wire.hello().is_some() => {
                     close(io, &mut self.spare);
                     self.renew();
                 }
                 Some(_) => self.lose_spare(io, now, "it does not answer on a new connection"),
                 None => {
                     let mut spare = self.dial(io, now);
-                    let login =
-                        settings.login.as_ref().filter(|_| self.condition == Condition::Ready);
-                    spare.probe(io, now, login, Vec::new(), needs.history);
+                    let login = settings.login.as_ref().filter(|_| self.can_log_in());
+                    spare.probe(io, now, login, needs.history);
                     self.spare = Some(spare);
                 }
             }
@@ -283,24 +263,13 @@ impl Node {
 
     fn probe(&mut self, io: &mut Io, now: Instant, needs: Needs) {
         let mut main = self.main.take().unwrap_or_else(|| self.dial(io, now));
-        let links = std::iter::from_fn(|| self.unchecked.pop_first()).take(CHECKED_LINKS).collect();
-        main.probe(io, now, None, links, needs.history);
-        (self.main, self.probed_at) = (Some(main), now);
+        main.probe(io, now, None, needs.history);
+        self.main = Some(main);
     }
 
-    /// Asks about a link with the next probe, which comes sooner if a command waits for it.
-    pub(crate) fn check(&mut self, link: SocketId, is_urgent: bool) {
-        if self.answers() {
-            self.unchecked.insert(link);
-            if is_urgent {
-                self.hasten_probe();
-            }
-        }
-    }
-
-    fn hasten_probe(&mut self) {
-        let soonest = self.probed_at.after(limits::PROXY_PROBE_INTERVAL_SHORT);
-        self.next_probe = self.next_probe.min(soonest);
+    /// An outdated node can still name the members that have been upgraded.
+    fn can_log_in(&self) -> bool {
+        matches!(self.condition, Condition::Ready | Condition::Outdated)
     }
 
     /// Opens a spare soon, because new connections may fare differently than the old one.
@@ -318,8 +287,8 @@ impl Node {
         self.warn(io, now, "it has reached limits.max_clients, and refuses further clients");
     }
 
-    pub(crate) fn report_dead_link(&mut self, io: &mut Io, now: Instant) {
-        self.warn(io, now, "a client's connection to it has stopped delivering, and is replaced");
+    pub(crate) fn report_dead_connection(&mut self, io: &mut Io, now: Instant) {
+        self.warn(io, now, "the clients' connection to it has stopped delivering, and is replaced");
     }
 
     /// Logs the trouble of one connection at a limited rate, unless the whole node is down.
@@ -356,10 +325,7 @@ impl Node {
                 return None;
             }
         };
-        self.server = control.wire.server;
-        if control.wire.nonce != self.process.map(|(nonce, _)| nonce) {
-            self.process = control.wire.nonce.map(|nonce| (nonce, now));
-        }
+        self.server = control.wire.hello().map(|hello| hello.sender);
         if is_spare {
             close(io, &mut self.main);
             self.main = self.spare.take();
@@ -379,17 +345,14 @@ impl Node {
             self.renew();
         }
         let awaits_login = settings.login.is_some() && self.login().is_none();
-        if awaits_login && self.condition == Condition::Ready && self.dialled_at == opened_at {
+        if awaits_login && self.can_log_in() && self.dialled_at == opened_at {
             self.renew_at = now;
-        }
-        if !self.unchecked.is_empty() {
-            self.hasten_probe();
         }
         status
     }
 
     fn read_status(&mut self, now: Instant, answered: Answered) -> Option<Status> {
-        let Answered { asked_at, status: reply, links } = answered;
+        let Answered { asked_at, status: reply } = answered;
         if now >= self.copying.1 {
             self.copying.0 = Duration::ZERO;
         }
@@ -397,7 +360,6 @@ impl Node {
         // the node's load.
         let sample = now.since(asked_at);
         self.round_trip = Some(self.round_trip.map_or(sample, |it| sample.min(it + it / 8)));
-        let reply = reply.filter(|_| self.main.as_ref().is_none_or(|main| !main.wire.is_older));
         let parts = if let Some(Value::Array(parts)) = reply { parts } else { Vec::new() };
         let [
             Value::Bulk(state),
@@ -424,9 +386,10 @@ impl Node {
         self.introduction = Introduction::of_status(self.lineage, introduction);
         self.landmarks = [7, 9].map(|at| Landmark { index: number(at), time: number(at + 1) });
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let hello = self.main.as_ref().and_then(|main| main.wire.hello());
         let condition = match &state[..] {
+            _ if hello.is_some_and(|it| !it.command_set.accepts_channels()) => Condition::Outdated,
             b"ready" => Condition::Ready,
-            b"outdated" => Condition::Outdated,
             reason => Condition::Unavailable(Unready::of(&text(reason)), text(reason)),
         };
         self.set_condition(condition, now);
@@ -441,7 +404,7 @@ impl Node {
             },
             _ => None,
         };
-        Some(Status { asked_at, members: members.iter().filter_map(member).collect(), links })
+        Some(Status { asked_at, members: members.iter().filter_map(member).collect() })
     }
 
     pub(crate) fn lose(&mut self, io: &mut Io, now: Instant, socket: SocketId, cause: &str) {
@@ -474,7 +437,6 @@ impl Node {
     pub(crate) fn disconnect(&mut self, io: &mut Io) {
         close(io, &mut self.main);
         close(io, &mut self.spare);
-        self.unchecked.clear();
     }
 
     /// Records the result of a probe, and schedules the next.

@@ -73,7 +73,7 @@ pub(super) enum Class {
     SlowRead,
     /// It is numbered, and keeps its number when it is sent again.
     Write,
-    /// A blocking write, like `BLPOP`. It is numbered and sent alone.
+    /// A blocking write, like `BLPOP`. It is numbered, and sent alone or with further pops.
     Pop,
     /// It blocks but takes nothing, like `XREAD BLOCK` or `WAIT`. It is sent alone.
     Wait,
@@ -168,6 +168,8 @@ pub(super) struct Request {
     /// It is a write or an `EXEC` that a resend must not repeat.
     pub(crate) digest: Option<Digest>,
     pub(crate) number: Option<RequestSeq>,
+    /// It was last sent as a pop that runs only directly after the one before it.
+    pub(crate) is_chained: bool,
     /// A copy was sent whose fate is unknown. While this is set, `number` does not change.
     pub(crate) is_in_doubt: bool,
     /// The refusal of a copy in doubt. The log is asked next whether an earlier copy has run.
@@ -251,6 +253,7 @@ impl Request {
             reply_mode: None,
             digest: None,
             number: None,
+            is_chained: false,
             is_in_doubt: false,
             refusal: None,
             wants_number: false,

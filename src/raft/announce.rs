@@ -27,6 +27,7 @@ pub(super) struct Announcements {
 impl Raft {
     /// Records that a follower has forwarded a write.
     pub fn note_forwarded(&mut self, now: Instant) {
+        self.note_waiting_follower(now);
         if let Role::Leader(leading) = &mut self.role {
             leading.announcements.wanted_until = now.after(self.config.election_timeout.0);
         }

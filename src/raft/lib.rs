@@ -41,6 +41,7 @@ mod append;
 mod catch_up;
 pub mod change;
 mod clock;
+mod commit_delay;
 mod contradicted;
 mod disk_space;
 mod durability;

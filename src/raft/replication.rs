@@ -18,6 +18,7 @@ use smallvec::SmallVec;
 
 use super::announce::Announcements;
 use super::catch_up::Turnover;
+use super::commit_delay::CommitDelay;
 use super::progress::Progress;
 use super::server::{Raft, Role};
 use super::transfer::Transfer;
@@ -51,6 +52,7 @@ pub(super) struct Leading {
     /// Members that are joining or leaving.
     pub(crate) turnover: Turnover,
     pub(crate) announcements: Announcements,
+    pub(crate) commit_delay: CommitDelay,
 }
 
 impl Leading {
@@ -70,6 +72,7 @@ impl Leading {
             space_retry_at: None,
             turnover: Turnover::default(),
             announcements: Announcements::default(),
+            commit_delay: CommitDelay::default(),
         }
     }
 }
@@ -124,6 +127,7 @@ impl Raft {
         let Role::Leader(leading) = &mut self.role else {
             return;
         };
+        leading.commit_delay.tick(now);
         if now < leading.heartbeat_deadline {
             return;
         }
@@ -157,11 +161,13 @@ impl Raft {
                 leading.rounds_sent.push_back((leading.read_round, now));
             }
         }
+        let is_delayed = leading.commit_delay.holds(now, self.commit_index, self.log.last_index());
+        let owed_commit = if is_delayed { LogIndex::ZERO } else { self.commit_index };
         let mut outdated = SmallVec::<ServerId, 8>::new();
         for (id, progress) in &leading.followers {
             if progress.next_index <= self.log.last_index()
                 || progress.is_installing()
-                || !progress.was_told(self.commit_index, leading.read_round)
+                || !progress.was_told(owed_commit, leading.read_round)
                 || leading.heartbeat_due.contains(id)
             {
                 outdated.push(*id);

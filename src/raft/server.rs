@@ -492,7 +492,9 @@ impl Raft {
     /// When [`tick`](Raft::tick) is next due.
     pub fn deadline(&self) -> Instant {
         match &self.role {
-            Role::Leader(leading) => leading.heartbeat_deadline,
+            Role::Leader(leading) => {
+                leading.heartbeat_deadline.min(leading.commit_delay.deadline())
+            }
             _ => self.election_deadline,
         }
     }

@@ -18,6 +18,7 @@ pub(super) fn check(world: &mut World, timeout: Duration) {
         // An earlier check may have restarted a node.
         converge(world, timeout);
         await_catch_up(world, timeout);
+        await_departed_clients(world, timeout);
         let proxy = world.proxy.is_some().then_some(ANY_NODE);
         for route in world.healthy().into_iter().chain(proxy) {
             check_full_service(world, route, timeout);
@@ -36,6 +37,19 @@ fn await_catch_up(world: &mut World, timeout: Duration) {
             assert!(world.now < deadline, "full-service: n{id} does not catch up");
             world.run_for(Duration::from_millis(5));
         }
+    }
+}
+
+/// The proxy may still be passing on the large writes of clients that have left, and these fill its buffers.
+fn await_departed_clients(world: &mut World, timeout: Duration) {
+    let deadline = world.now.after(timeout);
+    while world
+        .proxy
+        .as_ref()
+        .is_some_and(|it| it.buffer_bytes() > limits::scaled(limits::COMMAND_BYTES))
+    {
+        assert!(world.now < deadline, "full-service: the proxy's buffers do not drain");
+        world.run_for(Duration::from_millis(5));
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use raftkv_base::limits;
 use rustix::net::sockopt;
 
-pub use super::platform::sockets::set_cork;
 use super::platform::sockets::set_user_timeout;
+pub use super::platform::sockets::{limit_unsent, set_cork};
 
 /// Redis's `tcp-keepalive`: a client whose host is gone is detected within minutes.
 const CLIENT_KEEPALIVE: Duration = Duration::from_secs(300);

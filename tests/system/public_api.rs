@@ -59,7 +59,7 @@ const _: () = {
 
 const _: () = {
     members!(FrameKind: from_code);
-    variants!(FrameKind: Hello HelloRefused Peer ClientRequest ClientReply);
+    variants!(FrameKind: Hello HelloRefused Peer ClientRequest ClientReply Channels);
     variants!(FrameError: BadPreface UnknownVersion TooLarge Empty ReservedNotZero UnknownKind
         BadChecksum Truncated BadMark);
     members!(SessionMark: BYTES tag encode decode);

@@ -45,8 +45,8 @@ pub fn run(row: &Row) -> Result<usize, StorageError> {
         cluster.connect();
     }
     load.fill(&mut cluster, clients[0])?;
-    if row.has_password {
-        require_password(&mut cluster, &clients)?;
+    if let Some(pattern) = row.key_pattern {
+        require_password(&mut cluster, &clients, pattern)?;
     }
     let mut sent = vec![Vec::new(); row.clients];
     let mut answers = vec![Vec::new(); row.clients];
@@ -60,11 +60,16 @@ pub fn run(row: &Row) -> Result<usize, StorageError> {
     Ok(steps * row.batch())
 }
 
-fn require_password(cluster: &mut Cluster, clients: &[usize]) -> Result<(), StorageError> {
-    let logins = clients.iter().map(|client| (*client, "AUTH"));
-    for (client, command) in [(clients[0], "CONFIG SET requirepass")].into_iter().chain(logins) {
+fn require_password(
+    cluster: &mut Cluster,
+    clients: &[usize],
+    key_pattern: &str,
+) -> Result<(), StorageError> {
+    let rules = format!("ACL SETUSER default resetkeys ~{key_pattern} resetpass >secret");
+    let logins = clients.iter().map(|client| (*client, "AUTH secret"));
+    for (client, command) in [(clients[0], &rules[..])].into_iter().chain(logins) {
         let mut answers = [Vec::new()];
-        cluster.call(&[client], &[format!("{command} secret\r\n").into()], &mut answers)?;
+        cluster.call(&[client], &[format!("{command}\r\n").into()], &mut answers)?;
         assert_eq!(answers[0], b"+OK\r\n", "{command}");
     }
     Ok(())
@@ -160,7 +165,7 @@ mod tests {
                 keys: 250,
                 idle: 2,
                 nodes,
-                has_password: nodes == 3,
+                key_pattern: (nodes == 3).then_some("bench:*"),
             };
             let commands = run(&row).unwrap();
             assert_eq!(commands % (7 * 3), 0);

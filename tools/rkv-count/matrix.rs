@@ -32,8 +32,8 @@ pub struct Row {
     pub idle: usize,
     /// Nodes of the cluster.
     pub nodes: usize,
-    /// Whether the clients log in.
-    pub has_password: bool,
+    /// If the clients log in, the pattern of the keys that they may use.
+    pub key_pattern: Option<&'static str>,
 }
 
 /// The defaults for the parameters that a family does not vary.
@@ -46,7 +46,7 @@ const BASE: Row = Row {
     keys: 1000,
     idle: 0,
     nodes: 3,
-    has_password: false,
+    key_pattern: None,
 };
 
 impl Row {
@@ -55,7 +55,7 @@ impl Row {
         let Row { family, clients, pipeline, value_bytes, keys, idle, nodes, .. } = self;
         let command = format!("{:?}", self.command).to_lowercase();
         let what = match *family {
-            "batch" | "password" => format!("{clients}x{pipeline}"),
+            "batch" | "password" | "pattern" => format!("{clients}x{pipeline}"),
             "value" => format!("{value_bytes}"),
             "keys" => format!("{keys}"),
             "idle" => format!("{idle}"),
@@ -80,7 +80,9 @@ pub fn rows(deep: bool) -> Vec<Row> {
         }
     }
     for command in [Command::Set, Command::Get] {
-        rows.push(Row { family: "password", command, pipeline: 16, has_password: true, ..BASE });
+        for (family, pattern) in [("password", "*"), ("pattern", "bench:*")] {
+            rows.push(Row { family, command, pipeline: 16, key_pattern: Some(pattern), ..BASE });
+        }
         for value_bytes in [16, 256, 1024, 16_384] {
             rows.push(Row { family: "value", command, value_bytes, ..BASE });
         }

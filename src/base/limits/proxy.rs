@@ -55,7 +55,7 @@ pub const PROXY_LARGE_SHARE: usize = 4;
 /// While they are more than half full, that applies to a write's reply from this size on.
 pub const PROXY_UNPACED_BYTES: usize = 1024 * 1024;
 
-/// While a client has this much unread output, the proxy does not read from its node.
+/// While a client has this much unread output, the proxy gives its node no more credit.
 pub const PROXY_OUTPUT_BYTES: usize = 256 * 1024;
 
 /// A session that returns to the pool with this many bytes of cached replies releases them. Smaller
@@ -91,8 +91,8 @@ pub const PROXY_RENEWAL_RETRY: Duration = Duration::from_secs(1);
 /// attempts get less, in case a packet was lost.
 pub const PROXY_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a node is asked about a silent link that waits for pushes or for a blocking command.
-pub const PROXY_IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A read of this size shows that a shared connection is alive, because a receipt may be queued after it.
+pub const PROXY_BUSY_READ_BYTES: usize = 1024;
 
 /// An incomplete reply of this size counts as a transfer that is moving.
 pub const PROXY_TRANSFER_BYTES: usize = 16 * 1024;
@@ -124,9 +124,6 @@ pub const PROXY_STABLE: Duration = Duration::from_secs(1);
 
 /// How long the proxy tries to cancel the blocking pop of a client that has left.
 pub const PROXY_SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A proxy that has only found nodes of an older release for this long exits.
-pub const PROXY_OUTDATED_GRACE: Duration = Duration::from_secs(3);
 
 /// The reads from one socket in a turn, before the others get theirs.
 pub const PROXY_READS: usize = 16;

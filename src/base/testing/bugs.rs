@@ -287,8 +287,10 @@ mutations! {
         "A proxy continues although the repeated login has failed.",
     ProxyResendsForClosedClient = "proxy-resends-for-closed-client":
         "A proxy sends a write after its client has timed out and left.",
-    ProxyOverlooksRestart = "proxy-overlooks-restart":
-        "A proxy keeps waiting on a link to a node that has lost power and restarted.",
+    UnchainedPopWaits = "unchained-pop-waits":
+        "A node lets a proxy's pipelined pop wait for an element, although it was not chained.",
+    BatchUserIsDecidedOnce = "batch-user-is-decided-once":
+        "The user that batches state keeps its rights after a change of users.",
     ProxyOverlooksDeadLink = "proxy-overlooks-dead-link":
         "A proxy keeps waiting on a link whose packets are dropped while its node is healthy.",
     ProxyLeavesSessionOpen = "proxy-leaves-session-open":

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_commands::error::CommandError;
 use raftkv_commands::logged::Logged;
-use raftkv_commands::{Scope, Table};
+use raftkv_commands::{CommandArgs, Scope, Table, logged};
 use raftkv_config::PasswordHash;
-use raftkv_proto::batch::{ACL_CODE, BatchCommand};
+use raftkv_proto::batch::ACL_CODE;
 use raftkv_proto::reply::Reply;
 
 use super::{Context, DEFAULT, RECOVERY, User};
@@ -88,27 +88,40 @@ pub(crate) fn logged_user<'a>(
     if user.is_none_or(|user| proof.holds_for(user)) { Ok(user) } else { Err(refusal) }
 }
 
-/// Checks a logged command that names no user as an anonymous one, in a store that has users.
+/// The name in the log of the user whose commands have no wrapper with a name.
+fn unnamed_user(store: &Store) -> &[u8] {
+    Some(store.batch_user.name()).filter(|name| !name.is_empty()).unwrap_or(ANONYMOUS.as_bytes())
+}
+
+/// Checks a logged command that names no user as one of its batch's user, or else as an anonymous one.
 /// Returns the user that it runs as, or `None` if the command carries its own.
-#[inline(never)]
+#[inline]
 pub(crate) fn check_unnamed(
     table: &'static Table,
-    store: &Store,
-    mut command: BatchCommand<'_>,
+    store: &mut Store,
+    (mut spec, mut args): CommandArgs<'_>,
     is_resumed: bool,
 ) -> Result<Option<Arc<User>>, Reply> {
-    if let Logged::Resolved { inner, .. } = Logged::decode(command) {
-        command = inner;
+    if spec.code == logged::RESOLVED
+        && let Logged::Resolved { inner, .. } = Logged::decode(spec.logged(args))
+    {
+        // The handler refuses an unknown command.
+        (spec, args) = table.by_code(inner.code).map_or((spec, args), |it| (it, inner.args));
     }
-    let is_named = matches!(Logged::decode(command), Logged::Scoped { .. })
-        || is_on(Mutation::AnonymousWriteUnchecked);
-    if is_named || command.code == ACL_CODE || !store.command_set().checks_logins_in_log() {
+    let is_named = matches!(spec.code, logged::SCOPED | logged::SCOPED_GROWS)
+        || store.batch_user.name().is_empty() && is_on(Mutation::AnonymousWriteUnchecked);
+    if is_named || spec.code == ACL_CODE || !store.command_set().checks_logins_in_log() {
         return Ok(None);
     }
-    let user = logged_user(store, ANONYMOUS.as_bytes())?;
-    if let Some(spec) = table.by_code(command.code).filter(|_| !is_resumed) {
+    if store.batch_user.decision.is_none() {
+        let decision = logged_user(store, unnamed_user(store)).map(Option::<&_>::cloned);
+        store.batch_user.decision = Some(decision);
+    }
+    let Some(decision) = &store.batch_user.decision else { unreachable!("it was just made") };
+    let user = decision.as_ref().map_err(Reply::clone)?.as_ref();
+    if !is_resumed {
         let context = Context { table, store, scope: Scope::default() };
-        context.check_enabled(user, spec, command.args).map_err(|denial| denial.logged_reply())?;
+        context.check_enabled(user, spec, args).map_err(|denial| denial.logged_reply())?;
     }
     Ok(user.cloned())
 }

@@ -2,6 +2,7 @@
 
 mod login;
 mod permissions;
+mod summary;
 
 pub use login::{ANONYMOUS, Proof};
 pub(crate) use login::{check_unnamed, logged_user};

@@ -119,15 +119,18 @@ impl Context<'_> {
     /// Checks a command, and every command that it carries, against a user's rules.
     #[inline]
     pub(crate) fn check(self, user: &User, spec: &Spec, args: Args<'_>) -> Result<(), Denial> {
-        let is_unrestricted = user.has_all_commands
-            && user.commands.is_empty()
-            && user.has_all_keys()
-            && user.channels == ["*"]
-            && user.databases.is_none();
-        if is_unrestricted { Ok(()) } else { self.check_restricted(user, spec, args) }
+        let summary = user.summary(self.table);
+        let is_allowed = summary.is_unrestricted
+            || !self.scope.is_http && !self.is_legacy() && summary.allows(spec, args);
+        if is_allowed { Ok(()) } else { self.check_restricted(user, spec, args) }
     }
 
-    fn check_restricted(self, user: &User, spec: &Spec, args: Args<'_>) -> Result<(), Denial> {
+    pub(super) fn check_restricted(
+        self,
+        user: &User,
+        spec: &Spec,
+        args: Args<'_>,
+    ) -> Result<(), Denial> {
         if let Some(owner) = self.session_owner(spec, args) {
             require(owner == user.name.as_bytes(), "session", b"")?;
         }
@@ -339,7 +342,7 @@ impl User {
         self.rule_sets().any(|rules| rules.may_run(spec, None))
     }
 
-    fn may_run(&self, spec: &Spec, first_arg: Option<&[u8]>) -> bool {
+    pub(super) fn may_run(&self, spec: &Spec, first_arg: Option<&[u8]>) -> bool {
         self.may_run_named(spec.name, first_arg, |category| spec.is_in_category(category))
     }
 
@@ -404,20 +407,13 @@ impl User {
             Access::ReadWrite => pattern.reads && pattern.writes,
         });
         sufficient.any(|pattern| {
-            let literal = || {
-                pattern
-                    .glob
-                    .strip_suffix('*')
-                    .filter(|literal| !literal.contains(['*', '?', '[', '\\']))
-                    .map(str::as_bytes)
-            };
             match target {
                 Target::Key(key) => glob::matches_counted(pattern.glob.as_bytes(), key, &mut 0),
                 Target::Prefix(prefix) => {
-                    literal().is_some_and(|literal| prefix.starts_with(literal))
+                    pattern.prefix().is_some_and(|literal| prefix.starts_with(literal))
                 }
                 // Patterns are UTF-8, so the last byte has a successor.
-                Target::Range(start, end) => literal().is_some_and(|literal| {
+                Target::Range(start, end) => pattern.prefix().is_some_and(|literal| {
                     start.starts_with(literal)
                         && literal.split_last().is_none_or(|(last, head)| {
                             !end.is_empty() && *end <= *[head, &[last + 1]].concat()

@@ -4,6 +4,7 @@
 //! It changes only as log entries are applied, and never reads a local clock.
 
 pub(crate) mod admin_calls;
+mod batch_user;
 pub(super) mod buffer;
 pub mod capture;
 pub(crate) mod collection;

@@ -379,7 +379,7 @@ impl Sessions {
             // It would evict all others and then itself. Copying it first could stall every node.
             (session.replies, session.bytes, session.large_bytes) = Default::default();
         } else {
-            let mut bytes = Vec::new();
+            let mut bytes = Vec::with_capacity(size);
             encode_reply(reply, &mut bytes);
             session.push(id, bytes.into(), set);
         }

@@ -124,6 +124,7 @@ pub struct Store {
     pub default_limit: u64,
     /// Whether a chained pop would run now; see `Scope::is_chained`.
     pub(crate) continues_chain: bool,
+    pub(crate) batch_user: super::batch_user::BatchUser,
     /// The cluster in whose favour this one is fenced.
     pub fenced_for: Option<Lineage>,
     /// The same for the last fence that was lifted. This cluster no longer yields to that one.
@@ -181,6 +182,9 @@ impl Store {
         }
         self.commit();
         self.continues_chain = false;
+        if entry.kind == raftkv_proto::entry::EntryKind::Batch {
+            self.batch_user.state(raftkv_proto::batch::user_of(&entry.payload));
+        }
         self.credit_leases(entry, is_new_term);
         let before = self.clock;
         self.advance_clock(entry.time);

@@ -1,8 +1,9 @@
 //! A user and the rules of `ACL SETUSER`. Passwords arrive here already hashed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
+use raftkv_commands::CODE_LIMIT;
 use raftkv_commands::server::acl::DEFAULT;
 use raftkv_config::{PasswordHash, Settings};
 
@@ -41,6 +42,39 @@ pub(crate) struct KeyPattern {
     pub(crate) glob: String,
 }
 
+impl KeyPattern {
+    /// What its keys start with, if it has the form `literal*`.
+    pub(crate) fn prefix(&self) -> Option<&[u8]> {
+        let literal = self.glob.strip_suffix('*');
+        literal.filter(|literal| !literal.contains(['*', '?', '[', '\\'])).map(str::as_bytes)
+    }
+}
+
+/// What a user's rules come to; see `acl/summary.rs`.
+#[derive(Debug)]
+pub(crate) struct Summary {
+    pub(crate) is_unrestricted: bool,
+    /// A bit for the code of each command that it may run on the keys with these prefixes.
+    pub(crate) commands: [u64; CODE_LIMIT / 64],
+    pub(crate) prefixes: Vec<Box<[u8]>>,
+}
+
+/// A copy of a user is made to be changed, so it starts without a summary.
+#[derive(Debug, Default)]
+pub(crate) struct LazySummary(pub(crate) OnceLock<Box<Summary>>);
+
+impl Clone for LazySummary {
+    fn clone(&self) -> LazySummary {
+        LazySummary::default()
+    }
+}
+
+impl PartialEq for LazySummary {
+    fn eq(&self, _: &LazySummary) -> bool {
+        true
+    }
+}
+
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct User {
     pub name: Arc<str>,
@@ -58,10 +92,12 @@ pub struct User {
     pub(crate) databases: Option<BTreeSet<i32>>,
     /// Further sets of permissions, each of which can allow a command by itself. From command set 4.
     pub(crate) selectors: Vec<User>,
+    pub(crate) summary: LazySummary,
 }
 
 impl User {
     pub(crate) fn apply(&mut self, rule: &str) -> Result<(), &'static str> {
+        self.summary = LazySummary::default();
         let lower = rule.to_ascii_lowercase();
         match lower.as_str() {
             "" | "sanitize-payload" | "skip-sanitize-payload" => {}

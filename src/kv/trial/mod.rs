@@ -272,6 +272,7 @@ impl Trial {
         let is_full = || Refusal { is_disk_full: false, reply: Reply::Error(OUT_OF_MEMORY.into()) };
         let refusal = attempt.refusal.clone().or_else(|| store.refuses_growth().then(is_full));
         let batch = Batch::decode_again(payload).expect("it was checked when it arrived");
+        store.batch_user.state(batch.user);
         let omits_reply = abridge::may_omit_reply(batch);
         store.scripts.recording = Some(Recording {
             outcomes: Outcomes::default(),
@@ -445,7 +446,7 @@ impl Running {
             Batch::decode_again(&self.attempt.payload).expect("it was checked when it arrived");
         let is_inline = self.attempt.is_disk_full()
             || outcomes.len() <= self.attempt.inline_bytes && batch.len() == 1;
-        let mut builder = BatchBuilder::default();
+        let mut builder = BatchBuilder::of_user(batch.user);
         for (position, command) in batch.commands().enumerate() {
             let command = self.substitutes.get(&position).map_or(command, Owned::logged);
             let (has_outcomes, mut buffer) = (self.outcome_bytes[position] > 0, None);

@@ -2,7 +2,8 @@
 //!
 //! This module only does I/O. A socket's ID is its poll token. The effects of each read are
 //! executed and flushed before the next read, so that the proxy knows how much memory is in use
-//! when it decides whether to read more.
+//! when it decides whether to read more. Only the connections that clients share are written once
+//! per turn, after all reads.
 
 mod http;
 mod listeners;
@@ -35,9 +36,6 @@ use super::names::Names;
 const SIGNALS: Token = Token(0);
 const HTTP: usize = 1;
 const LISTENERS: usize = HTTP + 1 + limits::PROXY_HTTP_CLIENTS;
-
-/// The clients that one turn accepts if each needs a TLS handshake, for which the others wait.
-const TLS_ACCEPTS: usize = 16;
 
 /// The proxy's own login and its TLS configuration, which are read from files.
 pub type Secrets = (Option<[Vec<u8>; 2]>, Option<Arc<rustls::ClientConfig>>);
@@ -92,7 +90,6 @@ pub struct ProxyServer {
     /// When a stop ends, even if commands are still unanswered.
     stop_at: Instant,
     timeout: Duration,
-    failure: Option<String>,
 }
 
 impl ProxyServer {
@@ -136,7 +133,6 @@ impl ProxyServer {
             lingering: BTreeSet::new(),
             effects: Vec::new(),
             stop_at: Instant::NEVER,
-            failure: None,
         })
     }
 
@@ -150,7 +146,7 @@ impl ProxyServer {
     pub fn run(mut self) -> io::Result<()> {
         let (mut events, mut buffer) =
             (Events::with_capacity(1024), vec![0; limits::READ_SCRATCH_BYTES]);
-        while self.failure.is_none() {
+        loop {
             let now = self.clock.now();
             let has_input = self.readable.iter().any(|id| self.proxy.wants_input(*id));
             let timeout = if has_input { Duration::ZERO } else { self.deadline().since(now) };
@@ -161,8 +157,7 @@ impl ProxyServer {
             let polled_at = self.clock.now();
             events.iter().for_each(|event| self.note(event, polled_at));
             self.execute(polled_at);
-            let most = if self.options.tls.is_some() { TLS_ACCEPTS } else { usize::MAX };
-            self.accept(most, polled_at);
+            self.accept(polled_at);
             for _ in 0..self.readable.len() {
                 let id = self.readable.pop_front().expect("it was counted");
                 self.read(id, &mut buffer);
@@ -174,11 +169,13 @@ impl ProxyServer {
             self.drop_lingering(polled_at);
             self.watch_files(polled_at);
             self.execute(polled_at);
+            while self.proxy.flush_links() {
+                self.execute(polled_at);
+            }
             if self.stop_at != Instant::NEVER && self.has_stopped(polled_at) {
                 return Ok(());
             }
         }
-        Err(io::Error::other(self.failure.unwrap_or_default()))
     }
 
     /// Whether a stop is complete, or must end now.
@@ -201,7 +198,7 @@ impl ProxyServer {
                     self.stop_at = now;
                 }
                 _ => {
-                    self.accept(usize::MAX, now);
+                    self.accept(now);
                     self.listeners.close(self.poll.registry());
                     self.http.iter_mut().for_each(Http::close);
                     log::info!("stopping once the clients' commands have been answered");
@@ -269,11 +266,11 @@ impl ProxyServer {
         }
     }
 
-    fn accept(&mut self, most: usize, now: Instant) {
+    fn accept(&mut self, now: Instant) {
         if let Some(http) = &mut self.http {
             http.accept(self.poll.registry(), now);
         }
-        self.listeners.accept(self.proxy.admissions().min(most), now, |mut socket, is_local| {
+        self.listeners.accept(self.proxy.admissions(), now, |mut socket, is_local| {
             let id = self.proxy.accept(now);
             if !is_local {
                 self.proxy.set_remote(id);
@@ -383,7 +380,6 @@ impl ProxyServer {
                 self.remove(id);
             }
             Effect::Log(level, text) => log::log!(level, "{text}"),
-            Effect::Exit(text) => self.failure = Some(text),
         }
     }
 
@@ -431,7 +427,7 @@ impl ProxyServer {
             self.remove(*id);
         }
         // Sockets that a client never closes must not take the descriptors of new connections.
-        let spare = 2 * self.options.max_clients.saturating_sub(self.proxy.clients());
+        let spare = self.options.max_clients.saturating_sub(self.proxy.clients());
         let excess = self.lingering.len().saturating_sub(spare + limits::PROXY_LINGERING_CLIENTS);
         let flushed = self.lingering.iter().filter(|(_, id)| self.sockets[id].backlog() == 0);
         for (_, id) in flushed.take(excess).copied().collect::<Vec<_>>() {

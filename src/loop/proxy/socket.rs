@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
+use raftkv_base::limits;
 use raftkv_base::types::Instant;
 use raftkv_proxy::SocketId;
-use raftkv_sys::sockets::{discard_on_close, tune_client, tune_link};
+use raftkv_sys::sockets::{discard_on_close, limit_unsent, tune_client, tune_link};
 
 use crate::tls::Transport;
 
@@ -69,6 +70,7 @@ impl Socket {
     ) -> io::Result<Socket> {
         let stream = TcpStream::connect(address)?;
         tune_link(&stream);
+        limit_unsent(&stream, limits::CHANNEL_UNSENT_BYTES);
         let stream = Transport::dialled(stream, tls, &name)?;
         // On macOS, a write fails until the poll has reported the connection.
         Ok(Socket { dialling: Some((name, address)), is_writable: false, ..Socket::new(stream) })

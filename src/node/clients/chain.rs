@@ -77,12 +77,14 @@ impl Clients {
         (chain.sent, chain.streak) = (chain.answered, 0);
         let client = self.find(origin.client).expect("it was just found");
         if let Some(slot) = client.outbox.slot(origin)
-            && let Slot::Command { command: Some(command), .. } =
+            && let Slot::Command { command: Some(command), is_write, .. } =
                 std::mem::replace(slot, Slot::Void)
         {
             client.outbox.release(origin.client, effects);
             client.close_if_done(origin.client, effects);
-            self.forget_write(origin);
+            if is_write {
+                self.forget_write(origin);
+            }
             let calls = &mut self.stats.of(command).calls;
             *calls = calls.saturating_sub(1);
         }

@@ -81,6 +81,14 @@ pub(crate) fn is_unchecked(backend: &Backend, client: &Client) -> bool {
         && !needs_password(&backend.config, client)
 }
 
+/// Whether [`check`] would pass every command of this client.
+#[inline]
+pub(crate) fn may_do_anything(backend: &Backend, client: &Client) -> bool {
+    let Login::User(name) = &client.login else { return false };
+    let user = backend.replica.uncommitted_store().users().get(name.as_bytes());
+    backend.auth.knows_users() && user.is_some_and(|user| user.may_do_anything(&TABLE))
+}
+
 /// The error of protected mode, if that is why the client cannot act as this user.
 fn protected_refusal(backend: &Backend, client: &Client, name: &[u8]) -> Option<Reply> {
     let user = backend.replica.outline().users().get(name)?;

@@ -6,6 +6,9 @@
 //! If it then finds one too, it is answered and leaves the parked commands. Otherwise it has had no
 //! effect, and is routed as usual when its turn comes; see `clients/chain.rs`. `ACQUIRE` counts as a
 //! pop here, and a free lock as its element.
+//!
+//! A proxy numbers its pops, and renumbers them when one takes nothing. A pop that it has sent before
+//! the previous one was answered therefore runs only as a chained one, and is refused otherwise.
 
 use raftkv_base::limits;
 use raftkv_base::types::{ClientId, Instant};
@@ -30,17 +33,20 @@ impl Frontend {
         condition: &Condition,
         effects: &mut Vec<Effect>,
     ) {
-        // A session's numbers must have no gaps, and a monitor must not see a command twice.
-        let Resolved::Command(call @ (_, args), None) = *request else { return };
+        let Resolved::Command(call @ (_, args), mark) = *request else { return };
         let Some(client) = backend.clients.get(id).filter(|it| it.may_chain()) else { return };
+        if mark.is_some() && !request.must_be_chained(client) {
+            return;
+        }
         let (replica, data) = (&backend.replica, &self.data);
         let is_chained = during(Task::Serve(args), || {
             let modes = Modes::of(backend, id, client);
+            // A monitor must not see a command twice.
             args.encoded().len() <= limits::LIGHT_REQUEST_BYTES
                 && backend.subscriptions.monitors.is_empty()
                 && !self.waits.pause.holds(now, true)
                 && data.gateway.can_follow(id, client.newest_slot())
-                && self.waits.blocking.may_chain(id, call, replica.id())
+                && self.waits.blocking.may_chain(id, (call, mark.is_some()), replica.id())
                 && large_pop_bytes(replica.uncommitted_store(), client.scope(), call) == 0
                 && matches!(
                     Admission { backend, data, condition, id, client, modes }.admit(request),
@@ -49,7 +55,14 @@ impl Frontend {
         });
         if is_chained {
             let origin = backend.clients.open_chained(id, call);
-            self.data.route(backend, now, origin, call, &Routing::default(), effects);
+            self.data.route(
+                backend,
+                now,
+                origin,
+                call,
+                &Routing { mark, ..Routing::default() },
+                effects,
+            );
         }
     }
 }

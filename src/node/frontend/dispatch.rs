@@ -1,6 +1,7 @@
 //! Acts on the verdict on a command: opens its reply slot, and refuses it, queues it or passes it to
 //! its handler.
 
+use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::types::{ClientId, Instant};
 use raftkv_commands::{CommandArgs, Flags, Trait};
 use raftkv_kv::HANDLERS;
@@ -21,6 +22,8 @@ use crate::assembly::backend::Backend;
 use crate::clients::Origin;
 use crate::effect::Effect;
 
+/// The reply to a proxy's pop that was not chained, or has found nothing; see `chain.rs`.
+const NOT_CHAINED: &str = "SESSIONGAP the pop has to wait; the command was not executed";
 const PANICKED_IN_DOUBT: &str = "INDOUBT this command has crashed a node, so it is refused; an \
     earlier copy may have been executed";
 
@@ -61,6 +64,14 @@ impl Frontend {
         let routing = &Routing { mark: request.mark(), in_batch, barrier };
         backend.note_needs(id, call, routing.mark.is_some());
         match verdict {
+            Verdict::Data
+                if command.flags.contains(Flags::BLOCKING)
+                    && backend.clients.get(id).is_some_and(|it| request.must_be_chained(it))
+                    && !is_on(Mutation::UnchainedPopWaits) =>
+            {
+                let refusal = Refusal::Error(Reply::Error(NOT_CHAINED.into()));
+                return refuse(backend, now, origin, (request, refusal), effects);
+            }
             Verdict::Data => self.route_data(backend, now, origin, call, routing, effects),
             Verdict::Queue => {
                 let reply = queue_command(backend, id, call, routing.mark.is_some());

@@ -1,6 +1,7 @@
 //! A request after its command has been looked up, and the properties that decide when it may be
 //! routed.
 
+use raftkv_commands::collections::blocking::with_wait;
 use raftkv_commands::data::session;
 use raftkv_commands::error::CommandError;
 use raftkv_commands::{CommandArgs, Flags, Spec, TABLE, Trait};
@@ -9,6 +10,7 @@ use raftkv_proto::args::Args;
 use raftkv_proto::frame::SessionMark;
 use raftkv_replica::{Panics, Replica};
 
+use crate::clients::Client;
 use crate::requests::{Request, Requests};
 
 pub(crate) enum Resolved<'a> {
@@ -55,6 +57,16 @@ fn find_panicked(panics: &Panics, args: Args<'_>) -> Option<&'static Spec> {
 }
 
 impl<'a> Resolved<'a> {
+    /// Whether it is a blocking pop that a proxy has sent while an earlier number was unanswered.
+    pub(crate) fn must_be_chained(&self, client: &Client) -> bool {
+        let Resolved::Command((command, args), Some(mark)) = *self else { return false };
+        client.is_proxied
+            && mark.session.is_pooled()
+            && mark.awaited < mark.number
+            && command.is_write()
+            && with_wait(command, args, |_| ()).is_some()
+    }
+
     /// What a panic while it is routed is attributed to.
     #[inline]
     pub(crate) fn task(&self) -> Task<'_> {

@@ -12,13 +12,12 @@ use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::types::{Instant, Revision};
 use raftkv_proto::unready::denied;
 
-use super::silence::Silence;
+use super::progress::Progress;
 use super::timeout::close_commands;
 use super::{Closure, Connection, Expected, Link, Phase, Retries, Shared};
 use crate::answer::error;
 use crate::cluster::Usability;
 use crate::request::{Class, Command, Request};
-use crate::wire::Wire;
 
 /// Why a client that has named itself in `CLIENT KILL` gets no other link.
 pub(super) const KILLED: &str = "it has ended itself with CLIENT KILL";
@@ -91,10 +90,7 @@ impl Connection {
         if matches!(self.phase, Phase::Settling(until) if shared.now >= until) {
             return self.close(shared, Closure::Requested);
         }
-        let is_dead = |it: &Link| shared.cluster.has_restarted(it.node, &it.wire, it.since);
-        if self.link.as_ref().is_some_and(is_dead) && !is_on(Mutation::ProxyOverlooksRestart) {
-            self.lose_link(shared, true);
-        }
+        self.link.iter_mut().for_each(|link| link.note_receipts(shared));
         if self.is_stuck(shared) {
             self.suspect_large_reply(shared);
             self.lose_link(shared, true);
@@ -169,15 +165,14 @@ impl Connection {
             return;
         }
         self.retries.failing_since.get_or_insert(shared.now);
-        let Some((node, address)) =
-            shared.cluster.choose(&self.retries.tried, !self.needs_majority())
+        let Some(chosen) = shared.cluster.choose(&self.retries.tried, !self.needs_majority())
         else {
             if !std::mem::take(&mut self.retries.tried).is_empty() {
                 self.retries.paused_until = shared.now.after(self.retries.backoff.next_pause());
             }
             return;
         };
-        if self.is_remote && shared.cluster.node(node).is_some_and(|node| !node.needs_login) {
+        if self.is_remote && !chosen.needs_login {
             // A command that an earlier link has carried may have run, and must get no error.
             if self.last_socket == self.client {
                 self.output.extend(error(denied().as_bytes()));
@@ -198,8 +193,8 @@ impl Connection {
             return self.connect(shared);
         }
         self.last_socket = self.last_socket.next_link();
-        let (mut wire, mut expected) =
-            (Wire::open(&mut shared.io, self.last_socket, address), VecDeque::new());
+        let mut wire = shared.io.open_link(self.last_socket, chosen, &shared.settings, shared.now);
+        let mut expected = VecDeque::new();
         let mut send = |command: &Command, kind| {
             wire.send(None, command.args().iter());
             expected.push_back(kind);
@@ -226,12 +221,13 @@ impl Connection {
         }
         self.link = Some(Link {
             wire,
-            node,
+            node: chosen.key(),
             since: shared.now,
             expected,
             is_attached: false,
             has_repeated_login: login.is_some(),
-            silence: Silence::new(shared.now),
+            progress: Progress { owed_since: Some(shared.now), seen_at: Instant::ZERO },
+            is_dead: false,
             is_ready: false,
             sent: 0,
             observers: 0,
@@ -242,7 +238,7 @@ impl Connection {
             has_shortened_wait: false,
             is_half_closed: false,
             is_unsubscribing: false,
-            backlog: 0,
+            can_chain: false,
         });
     }
 
@@ -324,8 +320,9 @@ impl Connection {
             // A long command gets the whole timeout for its next attempt. One that its node has
             // given up does not, or nodes that always give up could hold it for ever. An upload
             // gets it once even then, because a node that shuts down gives its uploads up.
-            self.progress_at = self.progress_at.max(link.silence.progress_at);
-            link.silence.is_dead |= is_broken;
+            link.note_receipts(shared);
+            self.progress_at = self.progress_at.max(link.progress.seen_at);
+            link.is_dead |= is_broken;
         }
         self.replace_link(shared);
         if self.needs_link() {
@@ -361,7 +358,7 @@ impl Connection {
         }
         // A new link starts before the command again, so that itself is sent and not its refusal.
         self.queue.iter_mut().take(1).for_each(|request| request.refusal = None);
-        match link.silence.is_dead {
+        match link.is_dead {
             true => link.wire.reset(&mut shared.io),
             false => link.wire.close(&mut shared.io),
         }

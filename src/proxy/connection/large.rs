@@ -16,7 +16,7 @@ use crate::io::SocketId;
 pub(super) struct Transfer {
     /// Whether the connection is in [`Shared::large_transfers`].
     pub(crate) is_listed: bool,
-    /// The socket that is not read for now.
+    /// The client's socket that is not read for now, or the link that gets no credit.
     pub(crate) held: Option<SocketId>,
     /// The client's unread output, and until when it counts as being read.
     backlog: usize,
@@ -24,7 +24,7 @@ pub(super) struct Transfer {
 }
 
 impl Connection {
-    /// Whether the proxy may be leaving the link's input unread, so that its silence means nothing.
+    /// Whether the proxy may be withholding the link's credit, so that its silence means nothing.
     pub(super) fn is_link_paused(&self) -> bool {
         self.backlog > 0 || self.transfer.held.is_some_and(|socket| socket != self.client)
     }
@@ -94,10 +94,7 @@ impl Connection {
         let held = growing.filter(|_| must_wait);
         match std::mem::replace(&mut self.transfer.held, held).filter(|old| Some(*old) != held) {
             Some(socket) if socket == self.client => self.input.arrived = shared.now,
-            Some(_) => {
-                self.link.iter_mut().for_each(|link| link.silence.end(shared.now));
-                self.progress_at = shared.now;
-            }
+            Some(_) => self.progress_at = shared.now,
             None => {}
         }
     }

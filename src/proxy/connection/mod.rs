@@ -23,7 +23,7 @@
 //! | `moving` | Moves to a leader that serves lease reads. |
 //! | `resends` | Refuses a write that repeats one whose client has given up. |
 //! | `reserve` | Serves only probes and operators beyond the limit on clients. |
-//! | `silence` | Finds a link that has died although its node is healthy. |
+//! | `progress` | Tells a command that takes long from one whose link delivers nothing. |
 //! | `timeout` | Ends the wait for a reply, and keeps the unanswered writes from running late. |
 //! | `stop` | Closes the connection between two pipelines when the proxy stops. |
 
@@ -31,12 +31,12 @@ mod failover;
 mod input;
 mod large;
 mod moving;
+mod progress;
 mod receive;
 mod recount;
 mod resends;
 mod reserve;
 mod send;
-mod silence;
 mod stop;
 mod timeout;
 
@@ -44,6 +44,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use input::Input;
 use large::Transfer;
+use progress::Progress;
 use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_base::types::{Instant, Revision};
@@ -52,7 +53,6 @@ use raftkv_commands::abandoned::Abandoned;
 use raftkv_commands::reserve::Purpose;
 use resends::Pipeline;
 use send::ReplySizes;
-use silence::Silence;
 pub(super) use stop::Stop;
 
 use super::cached_keys::{Caches, SharedKeys};
@@ -83,6 +83,8 @@ pub(super) struct Shared {
     pub(crate) lock_places: LockPlaces,
     /// The size of the buffers of all connections.
     pub(crate) buffer_bytes: usize,
+    /// The part of that which drains by itself.
+    pub(crate) transient_bytes: usize,
     pub(crate) spare_buffers: SpareBuffers,
     /// The clients with a large command or reply in progress, oldest first.
     pub(crate) large_transfers: Vec<SocketId>,
@@ -124,7 +126,7 @@ enum Expected {
     Ignored,
 }
 
-/// The connection to a node.
+/// The channel to a node.
 #[derive(Debug)]
 struct Link {
     wire: Wire,
@@ -136,7 +138,9 @@ struct Link {
     is_attached: bool,
     /// Whether its set-up has repeated the client's login.
     has_repeated_login: bool,
-    silence: Silence,
+    progress: Progress,
+    /// It has failed, so whatever it has not delivered must be dropped.
+    is_dead: bool,
     /// Whether its set-up has succeeded.
     is_ready: bool,
     /// How many commands at the start of the queue are in flight.
@@ -157,8 +161,8 @@ struct Link {
     is_half_closed: bool,
     /// The client has sent `QUIT`, and the node has been asked to end its subscriptions.
     is_unsubscribing: bool,
-    /// Bytes of its output that the kernel has not accepted.
-    backlog: usize,
+    /// Only pops have been sent since the last flush, so another can be chained to them.
+    can_chain: bool,
 }
 
 /// The attempts to get a working link.
@@ -314,7 +318,8 @@ impl Connection {
 
     /// The size of its buffers.
     pub(crate) fn bytes(&self) -> usize {
-        let link = self.link.as_ref().map_or(0, |link| link.wire.bytes() + link.backlog);
+        let link =
+            self.link.as_ref().map_or(0, |link| link.wire.bytes() + link.wire.unsent_bytes());
         self.input.bytes() + self.queue_bytes + self.setup.bytes() + self.backlog + link
     }
 
@@ -335,19 +340,25 @@ impl Connection {
         }
     }
 
-    /// Whether to read from one of its sockets, given the transient bytes of all connections.
-    pub(crate) fn wants_input(&self, now: Instant, socket: SocketId, total_bytes: usize) -> bool {
-        if self.transfer.held == Some(socket) {
+    /// Gives its node more credit, unless the client or the buffers cannot take more replies.
+    #[inline]
+    fn grant_credit(&mut self, shared: &mut Shared) {
+        let Some(link) = self.link.as_mut().filter(|link| link.wire.owes_credit()) else { return };
+        let is_short = shared.transient_bytes > scaled(limits::PROXY_BUFFERS_BYTES);
+        let limit = if is_short { 0 } else { scaled(limits::PROXY_OUTPUT_BYTES) };
+        // Other connections wait for a claim to end, so a slow client must not delay that.
+        let has_space = self.backlog <= limit || self.claim.is_some() || !link.is_ready;
+        if has_space && self.transfer.held != Some(link.wire.socket) {
+            link.wire.grant(&mut shared.io);
+        }
+    }
+
+    /// Whether to read from its client, given the transient bytes of all connections.
+    pub(crate) fn wants_input(&self, now: Instant, total_bytes: usize) -> bool {
+        if self.transfer.held == Some(self.client) {
             return false;
         }
         let is_short = total_bytes > scaled(limits::PROXY_BUFFERS_BYTES);
-        if socket != self.client {
-            let limit = if is_short { 0 } else { scaled(limits::PROXY_OUTPUT_BYTES) };
-            // Other connections wait for a claim to end, so a slow client must not delay that.
-            return self.backlog <= limit
-                || self.claim.is_some()
-                || self.link.as_ref().is_none_or(|link| !link.is_ready);
-        }
         // A client may send a whole pipeline before it reads, and would wait for the proxy forever.
         let must_send_more = self.backlog > 0 || self.queue.is_empty() && self.input.bytes() > 0;
         // A blocked client must be noticed when it leaves.
@@ -358,16 +369,8 @@ impl Connection {
                 && self.reads_ahead_at() <= now
     }
 
-    pub(crate) fn set_backlog(&mut self, now: Instant, socket: SocketId, bytes: usize) {
-        match &mut self.link {
-            link if socket == self.client => {
-                // The link may not have been read while the client was slow.
-                link.iter_mut().for_each(|link| link.silence.end(now));
-                (self.backlog, self.progress_at) = (bytes, now);
-            }
-            Some(link) if link.wire.socket == socket => link.backlog = bytes,
-            _ => {}
-        }
+    pub(crate) fn set_backlog(&mut self, now: Instant, bytes: usize) {
+        (self.backlog, self.progress_at) = (bytes, now);
     }
 
     pub(crate) fn receive(&mut self, shared: &mut Shared, socket: SocketId, bytes: &[u8]) {
@@ -396,10 +399,10 @@ impl Connection {
         self.cancel_move_from(shared, socket);
         if socket == self.client {
             self.end_input(shared);
-            self.set_backlog(shared.now, socket, 0);
+            self.set_backlog(shared.now, 0);
             self.input.is_gone = true;
         } else if let Some(link) = self.link.as_ref().filter(|link| link.wire.socket == socket) {
-            if let (None, Some(node)) = (link.wire.server, shared.cluster.node_mut(link.node)) {
+            if let (None, Some(node)) = (link.wire.hello(), shared.cluster.node_mut(link.node)) {
                 node.refused(&mut shared.io, shared.now, cause);
             }
             self.lose_link(shared, true);
@@ -444,7 +447,6 @@ impl Connection {
             self.return_session(shared);
             self.answer_last(shared);
             self.connect(shared);
-            self.watch_silence(shared);
         }
         if shared.stop.is_some() {
             self.finish_stop(shared);
@@ -461,7 +463,10 @@ impl Connection {
         } else if !self.holds_output(shared) {
             shared.io.flush(self.client, &mut self.output);
         }
+        self.grant_credit(shared);
         if let Some(link) = &mut self.link {
+            link.can_chain = false;
+            link.note_expectations(shared.now);
             link.wire.flush(&mut shared.io);
         }
     }
@@ -472,7 +477,6 @@ impl Connection {
         let change = changes.into_iter().filter(|at| *at > shared.now).min();
         let deadlines = [
             self.link_deadline(shared),
-            self.check_deadline(shared),
             self.reply_deadline(shared),
             self.stop_deadline(shared),
             self.reserve_deadline(),
@@ -552,7 +556,7 @@ impl Connection {
             shared.io.effects.push(Effect::Close(self.client));
         }
         // What a working link has been given runs at once, as it would on Redis.
-        let has_failed = self.has_failed || !self.is_served(shared) || self.is_suspect();
+        let has_failed = self.has_failed || !self.is_served(shared) || self.is_suspect(shared);
         // Only closing its session frees a large reply that will never be acknowledged.
         let has_large_reply =
             self.link.iter().any(|it| it.wire.bytes() > scaled(limits::VALUE_BYTES));
@@ -561,7 +565,14 @@ impl Connection {
         if (has_failed || has_large_reply) && !(pop && self.phase == Phase::Open) {
             self.abandon_session(shared);
         }
+        // The pops that were chained to it may have used up their numbers.
+        self.session.iter_mut().for_each(|session| session.is_retired |= self.numbered > 1);
         let pop = self.queue.pop_front().filter(|_| pop);
+        if pop.is_some()
+            && let Some(session) = &mut self.session
+        {
+            session.next = session.awaited.next();
+        }
         self.phase = match (self.phase, pop) {
             (Phase::Open, Some(pop)) if failover::settles_for_closed_client() => {
                 self.setup.keep_only_login();

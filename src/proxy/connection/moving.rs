@@ -31,7 +31,7 @@ impl Connection {
             self.returns = 0;
         } else if link.is_ready
             && link.expected.is_empty()
-            && link.backlog == 0
+            && link.wire.unsent_bytes() == 0
             && waited >= limits::PROXY_RETURN * (1 << self.returns)
             && self.phase == Phase::Open
             && self.queue.is_empty()
@@ -49,9 +49,8 @@ impl Connection {
 
     /// Goes back to the old link. Returns whether a move was in progress.
     pub(super) fn cancel_move(&mut self, shared: &mut Shared) -> bool {
-        let Some(mut previous) = self.previous_link.take() else { return false };
+        let Some(previous) = self.previous_link.take() else { return false };
         self.drop_link(shared);
-        previous.silence.end(shared.now);
         (self.link, self.move_cancelled_at) = (Some(*previous), shared.now);
         true
     }

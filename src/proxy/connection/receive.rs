@@ -54,6 +54,9 @@ impl Connection {
         socket: SocketId,
         mut bytes: &[u8],
     ) {
+        if let Some(link) = self.link.as_mut().filter(|link| link.wire.socket == socket) {
+            link.wire.received_bytes += bytes.len();
+        }
         while let Some(link) = self.link.as_mut().filter(|link| link.wire.socket == socket) {
             let (is_push, payload) = match link.wire.receive(&mut bytes) {
                 Ok(None) => return link.heard(shared),
@@ -70,10 +73,34 @@ impl Connection {
             match (Note::split(&payload), expected) {
                 (Some((note, push)), None) if is_push => self.handle_push(shared, note, push),
                 (Some((note, reply)), Some(expected)) => {
-                    self.handle_reply(shared, expected, note, reply)
+                    self.handle_reply(shared, expected, note, reply);
+                    // It can send nothing more, so its end would look like a failure.
+                    if self
+                        .link
+                        .as_ref()
+                        .is_some_and(|it| it.is_half_closed && it.expected.is_empty())
+                    {
+                        self.drop_link(shared);
+                    }
                 }
                 _ => return self.lose_link(shared, false),
             }
+        }
+    }
+
+    /// Gives up a new link, because its node has too many clients.
+    fn find_node_full(&mut self, shared: &mut Shared) {
+        if let Some(node) = shared.cluster.node_mut(self.link().node) {
+            node.report_full(&mut shared.io, shared.now);
+        }
+        self.retries.was_turned_away = true;
+        self.lose_link(shared, false);
+    }
+
+    /// The node has not even opened a link's channel, for the same reason.
+    pub(crate) fn refuse_channel(&mut self, shared: &mut Shared, socket: SocketId) {
+        if self.link.as_ref().is_some_and(|link| link.wire.socket == socket) {
+            self.find_node_full(shared);
         }
     }
 
@@ -165,11 +192,7 @@ impl Connection {
                 }
             }
             (Expected::Attach, _) if *reply == error(TOO_MANY_FRAMED_CLIENTS.as_bytes()) => {
-                if let Some(node) = shared.cluster.node_mut(self.link().node) {
-                    node.report_full(&mut shared.io, shared.now);
-                }
-                self.retries.was_turned_away = true;
-                return self.lose_link(shared, false);
+                return self.find_node_full(shared);
             }
             (_, Answer::Unavailable { .. }) => return self.lose_link(shared, false),
             (Expected::Session, _) => {
@@ -236,7 +259,7 @@ impl Connection {
         let (class, was_in_doubt) = (request.class, request.is_in_doubt);
         let is_retired = self.session.as_ref().is_some_and(|session| session.is_retired);
         link.sent -= 1;
-        link.silence.answered();
+        link.progress.owed_since = None;
         link.sent_writes -= usize::from(request.is_write());
         link.observers -= usize::from(holds_back_numbers(request));
         match answer {
@@ -246,7 +269,7 @@ impl Connection {
                 self.lose_link_after_head(shared);
             }
             Answer::Refused(text) if text == CANCELLED.as_bytes() && link.is_half_closed => {
-                self.clear_numbers(false);
+                self.end_chain(shared);
                 self.return_session(shared);
                 match self.input.is_ended {
                     true => self.close(shared, Closure::Requested),
@@ -301,20 +324,25 @@ impl Connection {
             }
             _ if request.number.is_none() => self.succeed(shared, reply, start),
             Answer::Value if class == Class::Pop && is_nil(reply) => {
-                self.clear_numbers(false);
+                self.end_chain(shared);
                 self.succeed(shared, reply, start);
             }
             Answer::Value => self.count_and_deliver(shared, reply),
             // The number is used up, so the old node can no longer pop. It waits under the next.
             Answer::Executed(_) if class == Class::Pop => {
                 self.count(0);
-                self.queue[0].is_in_doubt = false;
+                // No pop that was chained to it can have run, or can run from now on.
+                self.queue.iter_mut().take(1 + self.numbered).for_each(|it| it.is_in_doubt = false);
+                if self.numbered > 0 {
+                    self.end_chain(shared);
+                }
                 self.has_failed = false;
                 if self.phase != Phase::Open {
                     self.return_session(shared);
                     self.close(shared, Closure::Requested);
                 }
             }
+            Answer::Gap if request.is_chained => self.rewind(shared, 1, true),
             Answer::Executed(text) => self.count_and_deliver(shared, &error(text)),
             Answer::Forgotten => {
                 shared.counters.in_doubt += 1;
@@ -349,6 +377,14 @@ impl Connection {
                 self.session.iter_mut().for_each(|session| session.is_retired = true);
                 self.rewind(shared, 1, true);
             }
+        }
+    }
+
+    /// The oldest command is a pop that has taken nothing, so those that were chained to it have not run.
+    fn end_chain(&mut self, shared: &mut Shared) {
+        match self.link().sent {
+            0 => self.clear_numbers(false),
+            _ => self.rewind(shared, 1, true),
         }
     }
 
@@ -391,8 +427,6 @@ impl Connection {
         (self.has_failed, self.retries) = Default::default();
         if self.phase != Phase::Open {
             self.close(shared, Closure::Requested);
-        } else if self.link.as_ref().is_some_and(|link| link.is_half_closed) {
-            self.drop_link(shared);
         }
         if let Some(next) = self.queue.front_mut().filter(|next| next.own_class.blocks()) {
             // As in Redis, its timeout starts when the commands before it have run.
@@ -472,6 +506,7 @@ impl Connection {
             request.is_in_doubt |= !renumbers;
             matches!(request.class, Class::Free | Class::Read | Class::SlowRead | Class::Write)
                 && request.name() != "exec"
+                || request.is_chained
         });
         if !is_unchanged || needs_transaction {
             if renumbers {

@@ -5,7 +5,7 @@ use raftkv_base::types::SessionId;
 
 use super::send::holds_back_numbers;
 use super::{Connection, Expected};
-use crate::request::Request;
+use crate::request::{Class, Request};
 
 impl Connection {
     /// Returns the number of commands that it has visited.
@@ -35,7 +35,9 @@ impl Connection {
                 count(link.sent, Request::is_write),
             );
             recount::same("the observers", link.observers, count(link.sent, holds_back_numbers));
-            let is_alone = count(link.sent, |it| it.class.is_sent_alone()) == 0 || link.sent == 1;
+            let is_alone = count(link.sent, |it| it.class.is_sent_alone()) == 0
+                || link.sent == 1
+                || count(link.sent, |it| it.class == Class::Pop) == link.sent;
             recount::holds("a command that must be sent alone is", is_alone);
         }
         self.input.recount();

@@ -7,6 +7,10 @@
 //! waits for it. Numbered commands also wait for an unanswered `WATCH` or `SUBSCRIBE`, which would
 //! start later the second time.
 //!
+//! A blocking pop is sent alone, except that the pops which directly follow it are *chained* to it. The
+//! node runs such a pop only if it can do so in the same batch, after the one before it has taken an
+//! element, and otherwise refuses it. A chained pop therefore never waits, and never runs out of order.
+//!
 //! The session caches the replies in flight, up to a limit in bytes. Their size is not known in
 //! advance, so it is estimated from the connection's recent replies.
 
@@ -18,7 +22,6 @@ use raftkv_proto::frame::SessionMark;
 
 use super::{Connection, Expected, Link, Phase, Shared};
 use crate::cluster::Usability;
-use crate::io::Effect;
 use crate::lock_places::LockPlace;
 use crate::pool::Session;
 use crate::request::{Class, Request};
@@ -74,8 +77,7 @@ impl Connection {
             && (self.input.is_ended || shared.stop.is_some() && self.phase == Phase::Open)
         {
             link.is_half_closed = true;
-            link.wire.flush(&mut shared.io);
-            shared.io.effects.push(Effect::CloseWrite(link.wire.socket));
+            link.wire.close_write();
         }
     }
 
@@ -87,14 +89,20 @@ impl Connection {
         }
         let link =
             self.link.as_mut().filter(|it| it.is_ready && it.awaited == 0 && !it.is_half_closed)?;
-        if link.sent > 0 && (link.sent >= self.window || self.queue[0].class.is_sent_alone()) {
+        let follows_alone = link.sent > 0 && self.queue[0].class.is_sent_alone();
+        if link.sent > 0 && link.sent >= self.window || follows_alone && !link.can_chain {
             return None;
         }
         let request = self.queue.get_mut(link.sent)?;
-        let (class, exec_class) = request.classify(link.exec_class, link.wire.is_newer);
+        let (class, exec_class) = request.classify(link.exec_class, link.wire.is_newer());
         // A resent EXEC may have run with a write that a later node has refused to queue.
         let class = if request.number.is_some() { class.max(request.class) } else { class };
-        if class == Class::Last || class.is_sent_alone() && link.sent > 0 {
+        let may_chain = class == Class::Pop && !request.is_in_doubt;
+        let must_wait = match follows_alone {
+            true => !may_chain || self.input.is_ended || shared.stop.is_some(),
+            false => class.is_sent_alone() && link.sent > 0,
+        };
+        if class == Class::Last || must_wait {
             return None;
         }
         // The replies in flight may still end the kept watch. If they do not, a new link repeats it
@@ -164,8 +172,9 @@ impl Connection {
         }
         shared.counters.resent += u64::from(request.is_in_doubt);
         (request.class, link.exec_class) = (class, exec_class);
-        if class == Class::Pop && request.name() == "acquire" {
-            let (places, node) = (&mut shared.lock_places, link.wire.nonce);
+        (request.is_chained, link.can_chain) = (follows_alone, may_chain);
+        if class == Class::Pop && request.name() == "acquire" && !request.is_chained {
+            let (places, node) = (&mut shared.lock_places, link.wire.nonce());
             let take = || places.take(shared.now, self.setup.database, request, node).into();
             self.lock_place.get_or_insert_with(take);
         }
@@ -242,12 +251,14 @@ impl Link {
             (is_pop_in_doubt && !is_on(Mutation::ProxySkipsSettling)).then_some(POP_CANCELLED);
         if let Some(error) = cancellation.or(request.refusal.as_deref()) {
             self.wire.send(mark, [&b"PROXY"[..], b"SETTLE", error].into_iter());
+        } else if request.is_chained {
+            self.wire.send(mark, request.command.args().iter());
         } else {
             if request.class.blocks() {
                 self.shorten_wait(request, now);
             }
-            if let Some(place) = place.filter(|it| it.known_by != self.wire.nonce) {
-                place.known_by = self.wire.nonce;
+            if let Some(place) = place.filter(|it| it.known_by != self.wire.nonce()) {
+                place.known_by = self.wire.nonce();
                 let queued_ms = now.since(place.since).as_millis().to_string();
                 self.wire.send_own(&[b"PROXY", b"QUEUED", queued_ms.as_bytes()]);
                 self.expected.push_back(Expected::Ignored);

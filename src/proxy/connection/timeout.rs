@@ -1,7 +1,7 @@
 //! Ends the wait for a reply, and keeps the unanswered writes from running late.
 //!
 //! The timeout of the oldest command starts when it arrives, or when the command before it is
-//! answered. It starts again only while the client reads slowly, or while `silence.rs` sees progress
+//! answered. It starts again only while the client reads slowly, or while `progress.rs` sees progress
 //! on a long command. When it has passed, the whole queue gets `LOADING` if no write in it can have
 //! run, and `INDOUBT` otherwise.
 //!
@@ -34,7 +34,7 @@ impl Connection {
             _ if self.phase != Phase::Open => return Instant::NEVER,
             _ if self.is_link_paused() => Instant::NEVER,
             _ if !oldest.own_class.blocks() || self.setup.exec_class().is_some() => {
-                let on_link = self.link.as_ref().map(|link| link.silence.progress_at);
+                let on_link = self.link.as_ref().map(|link| link.progress.seen_at);
                 self.progress_at.max(on_link.unwrap_or_default())
             }
             Some(since) if self.input.is_ended => since,
@@ -62,7 +62,7 @@ impl Connection {
         if let Some(link) = &mut self.link
             && (link.sent + link.awaited > 0 || link.exec_class.is_some() || ends_watch)
         {
-            link.silence.is_dead = true;
+            link.is_dead = true;
             self.lose_link(shared, false);
         }
         let has_pop = self.queue.front().is_some_and(|it| it.class == Class::Pop && it.is_in_doubt);

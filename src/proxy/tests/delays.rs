@@ -45,7 +45,7 @@ fn a_write_on_a_dead_link_is_answered_within_half_the_timeout() {
 }
 
 #[test]
-fn a_waiting_client_leaves_a_dead_link_within_four_seconds() {
+fn a_waiting_client_leaves_a_dead_link_within_a_second() {
     for (wait, serve) in
         [("SUBSCRIBE c", "PUBLISH c first"), ("BLPOP empty 0", "RPUSH empty first")]
     {
@@ -55,7 +55,7 @@ fn a_waiting_client_leaves_a_dead_link_within_four_seconds() {
         network.tick();
         network.drop_packets();
         network.server.operate(serve);
-        expect_within(&mut network, 4 * SECOND, "first");
+        expect_within(&mut network, SECOND, "first");
     }
 }
 

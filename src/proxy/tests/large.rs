@@ -3,9 +3,9 @@
 use raftkv_base::limits::{COMMAND_BYTES, FRAME_BYTES};
 
 use super::network::Ending::Failure;
-use super::network::Fate::{AtOnce, Never};
-use super::network::Symptom::{Reset, Silence};
-use super::network::{Network, reply_frame};
+use super::network::Fate::AtOnce;
+use super::network::Network;
+use super::network::Symptom::Reset;
 use super::plan;
 use crate::SocketId;
 
@@ -65,23 +65,22 @@ fn a_large_reply_survives_a_failover_and_is_released_before_a_blocking_command()
 #[test]
 fn a_long_reply_stays_on_its_node_while_a_slow_reader_fills_the_buffers() {
     let mut network = Network::with(|settings| settings.max_buffer_bytes = 3 * COMMAND_BYTES);
-    network.plan = vec![plan("LPOP full", &[Failure(Silence, Never)])];
-    network.send(&["LPOP full"]);
-    while network.failed_link.is_none() {
-        network.tick();
-    }
-    let (link, reader) = (network.failed_link.unwrap(), network.proxy.accept(network.server.now));
+    network.server.operate(&format!("SETRANGE large {} x", 3 << 20));
+    network.send(&["DEL missing"]);
+    network.receive(1);
+    let reader = network.proxy.accept(network.server.now);
     network.proxy.set_backlog(network.server.now, reader, 2 * COMMAND_BYTES);
-    network.inject(&reply_frame(1, &vec![0; 3 << 20])[..2 << 20]);
+    network.send(&["GETDEL large"]);
 
     // The reader's socket accepts more only every five seconds.
     for taken in 1..=3 {
         (0..50).for_each(|_| network.tick());
-        assert!(!network.proxy.wants_input(link));
+        let read_bytes = network.proxy.report().buffer_bytes - 2 * COMMAND_BYTES;
+        assert!((1 << 20..3 << 19).contains(&read_bytes), "{read_bytes}");
         network.proxy.set_backlog(network.server.now, reader, 2 * COMMAND_BYTES - taken);
     }
     (0..102).for_each(|_| network.tick());
-    assert!(network.proxy.wants_input(link), "a stalled reader loses its place");
+    assert!(network.receive(1)[0].len() > 3 << 20, "a stalled reader loses its place");
     let counters = network.proxy.report().counters;
     assert_eq!((counters.closed, counters.in_doubt), (0, 0));
 }

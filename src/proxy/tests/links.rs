@@ -25,7 +25,7 @@ fn send_unanswered(network: &mut Network, command: &str, fate: Fate) {
 }
 
 #[test]
-fn a_reply_that_keeps_arriving_extends_the_timeout_only_if_it_is_large() {
+fn a_reply_that_keeps_arriving_without_receipts_is_awaited_only_if_it_is_large() {
     for (length, is_awaited) in [(TICKS * 1024, true), (TICKS * 16, false)] {
         let mut network = Network::new();
         send_unanswered(&mut network, "GET a", Never);
@@ -36,24 +36,21 @@ fn a_reply_that_keeps_arriving_extends_the_timeout_only_if_it_is_large() {
         }
         match is_awaited {
             true => assert_eq!(network.receive(1), [reply]),
-            false => assert_eq!(error_code(&network.receive(1)[0]), Some("LOADING")),
+            false => assert_eq!(network.receive(1), ["$-1\r\n"], "it was not sent again"),
         }
     }
 }
 
 #[test]
-fn a_command_is_neither_resent_nor_failed_while_its_node_receives_parts_of_it() {
+fn a_command_is_neither_resent_nor_failed_while_its_node_sends_receipts() {
     let mut network = Network::new();
-    send_unanswered(&mut network, "RPUSH log a", Never);
-    for parts in 0..TICKS as u32 {
-        // See `LinkState`: the node knows the link, has no whole command, and has sent two replies.
-        let reply =
-            [&b"$9\r\n\x01"[..], &2u32.to_le_bytes(), &parts.to_le_bytes(), b"\r\n"].concat();
-        network.stub = Some(("CHECK", reply));
-        network.tick();
-    }
+    network.server.operate("CLIENT PAUSE 20000 WRITE NODE self");
+    network.plan = vec![plan("PROXY OPEN", &[])];
+    network.send(&["RPUSH log a"]);
+    (0..TICKS).for_each(|_| network.tick());
     assert_eq!(network.attempts, 1);
-    // The transfer now stalls.
+    network.drop_packets();
+    network.server.operate("CLIENT UNPAUSE");
     assert_eq!(network.receive(1), [":1\r\n"]);
     assert_eq!(network.attempts, 2);
 }
@@ -82,8 +79,8 @@ fn a_watched_transaction_commits_on_a_new_link() {
 }
 
 #[test]
-fn a_node_older_than_the_previous_release_is_not_used() {
-    for (set, is_used) in [(CommandSet::PREVIOUS, true), (CommandSet(8), false)] {
+fn a_node_of_an_earlier_release_is_not_used() {
+    for (set, is_used) in [(CommandSet::NEWEST, true), (CommandSet::PREVIOUS, false)] {
         let mut network = Network::new();
         call(&mut network, &["PING"]);
         network.command_set = set;
@@ -165,7 +162,7 @@ fn the_pop_of_a_client_that_exceeds_the_buffer_limit_takes_no_element() {
     send_unanswered(&mut network, "BLPOP empty 0", AtOnce);
     network.send(&[&format!("RPUSH log {}", "x".repeat(10_000))]);
     assert_eq!((network.client, network.proxy.clients()), (None, 1));
-    network.tick();
+    (0..TICKS / 4).for_each(|_| network.tick());
     assert_eq!((network.attempts, network.proxy.clients()), (2, 0));
     network.server.feed();
     assert_eq!(network.server.operate("LLEN empty"), ":3\r\n");

@@ -6,11 +6,13 @@
 //! subset, the replies and the data must be the same. The client may see an error, or lose its
 //! connection, only where `docs/PROXY.md` allows that.
 
+mod channels;
 mod closures;
 mod delays;
 mod large;
 mod large_replies;
 mod links;
+mod mutations;
 mod network;
 mod scenarios;
 pub(crate) mod server;
@@ -24,6 +26,8 @@ use network::Network;
 use network::Symptom::{self, *};
 use raftkv_commands::error::CommandError;
 use server::Server;
+
+use crate::{Effect, Proxy, SocketId};
 
 /// The commands that are answered beforehand, and the pipeline whose attempts fail.
 const REQUESTS: &[(&str, &str)] = &[
@@ -53,6 +57,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("", "BLPOP full 0"),
     ("RPUSH log a", "BLPOP log 0.2"),
     ("", "BLPOP missing 0.2"),
+    ("", "BLPOP full 0; BLPOP missing 0.2; BRPOP full 0"),
     ("", "BLMOVE empty log LEFT RIGHT 0; RPUSH log a"),
     ("", "XREAD BLOCK 0 STREAMS stream 0"),
     ("", "EVAL return(redis.call('RPUSH','log','a')) 0"),
@@ -223,7 +228,14 @@ impl Checker {
             // `ERR` can follow from an earlier refusal, and the direct run must then give it too.
             let error = error.filter(|code| *code != "ERR" || command == ADMINISTRATIVE);
             if let Some(code) = error.filter(|_| command != ADMINISTRATIVE) {
-                assert!(allows_error(endings, code), "{command} has failed: {replies:?}");
+                // A chained pop is refused without a reason, so the proxy notices an eviction only later.
+                let is_chained = target.contains("POP ")
+                    && pipeline[0].starts_with("BLPOP")
+                    && pipeline[0] != target;
+                let reversed = Vec::from_iter(endings.iter().rev().copied());
+                let is_allowed =
+                    allows_error(endings, code) || is_chained && allows_error(&reversed, code);
+                assert!(is_allowed, "{command} has failed: {replies:?}");
                 self.errors.insert(code.to_owned());
             }
             // An invalid command has no effect, except that it aborts or ends a transaction.

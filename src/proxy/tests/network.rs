@@ -14,6 +14,7 @@ use raftkv_proto::hello::Hello;
 use raftkv_proto::reply_decoder::ReplyDecoder;
 use raftkv_proto::resp::{Decoded, RequestDecoder};
 
+use super::channels::Channels;
 use super::server::{Output, Server, client};
 use crate::{Effect, Proxy, Settings, SocketId};
 
@@ -41,7 +42,7 @@ pub enum Ending {
 pub enum Symptom {
     Error(&'static str),
     Reset,
-    /// The link delivers nothing, but the node answers on others.
+    /// Its shared connection delivers nothing, but the node answers on others.
     Silence,
     /// No link delivers anything until the proxy's timeout has passed.
     Outage,
@@ -103,6 +104,7 @@ pub fn reply_frame(sequence: u64, payload: &[u8]) -> Vec<u8> {
 pub struct Network {
     pub server: Server,
     pub proxy: Proxy,
+    channels: Channels,
     /// The client's socket, unless the proxy has closed it.
     pub client: Option<SocketId>,
     replies: Vec<String>,
@@ -143,6 +145,7 @@ impl Network {
         Network {
             server,
             proxy,
+            channels: Channels::default(),
             client,
             replies,
             links,
@@ -193,7 +196,7 @@ impl Network {
 
     /// Passes bytes to the proxy on the link that has fallen silent.
     pub fn inject(&mut self, bytes: &[u8]) {
-        self.proxy.receive(self.server.now, self.failed_link.unwrap(), bytes);
+        self.deliver(self.failed_link.unwrap(), bytes);
         self.exchange();
     }
 
@@ -201,7 +204,7 @@ impl Network {
     pub fn reset_links(&mut self) {
         for (socket, (connection, _)) in std::mem::take(&mut self.links) {
             self.server.turn(Input::ClientGone { client: client(connection) });
-            self.proxy.lost(self.server.now, socket, "connection reset");
+            self.lose(socket);
         }
     }
 
@@ -226,6 +229,7 @@ impl Network {
     /// No link delivers anything any more, and no new one is made for this long.
     pub fn drop_all_packets(&mut self, duration: Duration) {
         self.links.clear();
+        self.channels.drop_packets(None);
         self.refuse_connections(duration);
     }
 
@@ -251,8 +255,8 @@ impl Network {
     /// Carries requests and replies until there are no more.
     fn exchange(&mut self) {
         for _ in 0..1000 {
-            let mut effects = Vec::new();
-            self.proxy.take_effects(&mut effects);
+            let (now, is_reachable) = (self.server.now, self.server.now >= self.outage_until);
+            let effects = self.channels.take_effects(&mut self.proxy, now, is_reachable);
             effects.into_iter().for_each(|effect| self.execute(effect));
             let mut accepted = (self.links.iter_mut())
                 .filter(|(socket, _)| !self.unaccepted.iter().any(|it| it.contains(socket)));
@@ -261,7 +265,7 @@ impl Network {
             });
             let Some((&socket, &mut (connection, ref mut link))) = busy else { return };
             if !std::mem::replace(&mut link.is_greeted, true) {
-                self.proxy.receive(self.server.now, socket, &greeting(self.command_set));
+                self.deliver(socket, &greeting(self.command_set));
             }
             while let Some((_, link)) = self.links.get_mut(&socket)
                 && let Some((mark, command)) = link.requests.pop_front()
@@ -327,17 +331,23 @@ impl Network {
             }
             Effect::Connect(..) => {}
             Effect::Log(_, line) => self.log.push(line),
-            Effect::Exit(_) => panic!("unexpected {effect:?}"),
         }
     }
 
+    fn deliver(&mut self, socket: SocketId, bytes: &[u8]) {
+        self.channels.receive(&mut self.proxy, self.server.now, socket, bytes);
+    }
+
+    fn lose(&mut self, socket: SocketId) {
+        self.channels.lose(&mut self.proxy, self.server.now, socket);
+    }
+
     fn forward_output(&mut self, socket: SocketId, connection: usize) {
-        let now = self.server.now;
-        for output in self.server.outputs[connection].drain(..) {
+        for output in std::mem::take(&mut self.server.outputs[connection]) {
             match output {
-                Output::Reply(bytes) => self.proxy.receive(now, socket, &reply_frame(1, &bytes)),
-                Output::Push(bytes) => self.proxy.receive(now, socket, &reply_frame(0, &bytes)),
-                Output::Close => self.proxy.ended(now, socket),
+                Output::Reply(bytes) => self.deliver(socket, &reply_frame(1, &bytes)),
+                Output::Push(bytes) => self.deliver(socket, &reply_frame(0, &bytes)),
+                Output::Close => self.lose(socket),
             }
         }
     }
@@ -366,12 +376,14 @@ impl Network {
         match symptom {
             Symptom::Error(text) => {
                 let frame = reply_frame(1, format!("-{text}\r\n").as_bytes());
-                self.proxy.receive(now, socket, &frame);
+                self.deliver(socket, &frame);
+                self.lose(socket);
             }
-            Symptom::Reset => self.proxy.lost(now, socket, "connection reset"),
-            Symptom::Silence => {}
+            Symptom::Reset => self.lose(socket),
+            Symptom::Silence => self.channels.drop_packets(Some(socket)),
             Symptom::Outage => {
                 self.links.clear();
+                self.channels.drop_packets(None);
                 self.outage_until = now.after(TIMEOUT + TIMEOUT / 10);
             }
         }

@@ -1,5 +1,6 @@
 //! Committing: §3.6.2, figure 3.7, and the leader's own disk: §10.2.1.
 
+use raftkv_base::limits;
 use raftkv_base::types::{LogIndex, WalSeq};
 use raftkv_proto::entry::EntryKind;
 
@@ -177,4 +178,47 @@ fn section_3_6_3_committed_entry_is_never_overwritten() {
     let messages = server.answer(3, append(9, (1, 1), &[9, 9, 9], 4));
     assert_eq!((server.terms(), server.commit()), (vec![1, 1, 1], 3));
     assert_eq!(acknowledged(&messages), [1], "only the matching prefix is acknowledged");
+}
+
+/// Commits one entry, and returns the commit indexes that a follower is then sent without entries.
+fn commit_one(leader: &mut Server) -> Vec<u64> {
+    let (commit, index) = (leader.commit(), leader.propose().unwrap());
+    assert_eq!(appends(&leader.settle(), 2)[0].leader_commit.0, commit);
+    leader.deliver(2, matched(2, index));
+    assert_eq!(leader.commit(), index);
+    appends(&leader.flush(), 2).iter().map(|it| it.leader_commit.0).collect()
+}
+
+fn leader_in_a_run_of_writes() -> Server {
+    let mut leader = elect(Start::member(1, &[1]));
+    leader.time_out();
+    leader.answer(2, matched(2, 2));
+    for _ in 1..limits::COMMIT_DELAY_RUN {
+        assert_eq!(commit_one(&mut leader), [leader.commit()]);
+    }
+    assert_eq!(commit_one(&mut leader), [0_u64; 0]);
+    assert_eq!(commit_one(&mut leader), [0_u64; 0]);
+    leader
+}
+
+#[test]
+fn delayed_commit_index_is_sent_when_no_entries_follow_and_that_ends_the_run() {
+    let mut leader = leader_in_a_run_of_writes();
+    assert_eq!(leader.raft.deadline(), leader.now.after(limits::COMMIT_DELAY));
+    leader.time_out();
+    assert_eq!(appends(&leader.flush(), 2)[0].leader_commit.0, leader.commit());
+    assert!(leader.raft.deadline() > leader.now);
+    assert_eq!(commit_one(&mut leader), [leader.commit()]);
+}
+
+#[test]
+fn commit_index_is_not_delayed_while_a_follower_waits_for_it() {
+    for note in [crate::Raft::note_forwarded, crate::Raft::note_waiting_follower] {
+        let mut leader = leader_in_a_run_of_writes();
+        note(&mut leader.raft, leader.now);
+        assert_eq!(appends(&leader.flush(), 2)[0].leader_commit.0, leader.commit());
+        for _ in 0..2 * limits::COMMIT_DELAY_RUN {
+            assert_eq!(commit_one(&mut leader), [leader.commit()]);
+        }
+    }
 }

@@ -37,6 +37,18 @@ impl Cluster {
         ANY_NODE
     }
 
+    /// Limits the bytes per second in each direction of the proxy's connections to the nodes.
+    pub fn slow_down_proxy(&mut self, bytes_per_second: u64) {
+        self.world.network.proxy_rate = Some(bytes_per_second);
+    }
+
+    /// Makes a client that is connected to the proxy stop reading for good.
+    pub fn stop_reading_from_proxy(&mut self, connection: Connection) {
+        let stream = self.world.clients[connection.0].stream.expect("it is connected");
+        let host = self.world.proxy_host();
+        host.stuck_clients.insert(host.sockets[&stream]);
+    }
+
     /// Gives the proxy no CPU time until [`Cluster::resume_proxy`].
     pub fn pause_proxy(&mut self) {
         self.world.proxy_host().unread = Some(Vec::new());

@@ -29,11 +29,10 @@ impl World {
         self.schedule(pause, Event::Proxy(ProxyEvent::Fault));
     }
 
-    /// Drops the packets of some of the clients' links.
+    /// Drops the packets of some of the connections that the clients share.
     fn kill_proxy_links(&mut self) {
         let host = self.proxy_host();
-        let links =
-            host.streams.iter().filter(|(it, _)| !it.is_client() && host.has_connection(**it));
+        let links = host.streams.iter().filter(|(socket, _)| host.taps.contains_key(socket));
         for stream in links.map(|(_, stream)| *stream).collect::<Vec<_>>() {
             let random = &mut self.proxy_host().random;
             let lasts = Duration::from_millis(random.random_range(50..6000));

@@ -4,6 +4,7 @@
 //! buffers are shared with the real server through [`raftkv_driver`].
 
 use std::collections::VecDeque;
+use std::io;
 
 use bytes::Bytes;
 use raftkv_base::limits;
@@ -12,13 +13,17 @@ use raftkv_base::types::{ClientId, Instant, ServerId};
 use raftkv_commands::reserve::Occupant;
 use raftkv_driver::conversation::{Conversation as Codec, Flow, Inbox};
 use raftkv_driver::ledger::{Account, Ledger};
+use raftkv_driver::output::Flushed;
 use raftkv_driver::peers::{PeerDecoder, PeerEvent, PeerProtocolError};
 use raftkv_node::{Node, Requests};
+use raftkv_proto::channel_record::ChannelId;
 use raftkv_proto::frame::{FrameKind, PREFACE, encode_frame};
 use raftkv_proto::hello::{Hello, PeerRefusal};
 use raftkv_proto::message::Packet;
 use raftkv_proto::peer_message;
 use raftkv_proto::reply::{Protocol, Reply};
+
+use super::network::StreamId;
 
 /// The port on which a connection was accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -154,9 +159,31 @@ pub(crate) fn decoded_sizes(affordable: Sizes) -> Sizes {
     if limits::is_scaled() { affordable } else { Sizes::basic() }
 }
 
+/// Where a proxy's client is on a shared connection.
+#[derive(Clone, Copy)]
+pub(crate) struct Channel {
+    pub(crate) via: StreamId,
+    pub(crate) id: ChannelId,
+    pub(crate) window_bytes: usize,
+}
+
+/// Accepts as many bytes as its function returns.
+struct Socket<F>(F);
+
+impl<F: FnMut(&[u8]) -> usize> io::Write for Socket<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Some(self.0(bytes)).filter(|count| *count > 0).ok_or(io::ErrorKind::WouldBlock.into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// One connection with a client.
 pub(crate) struct Conversation {
     pub(crate) id: ClientId,
+    pub(crate) channel: Option<Channel>,
     /// Bytes received and not yet read.
     pub(crate) unread: Vec<u8>,
     pub(crate) account: Account,
@@ -180,9 +207,10 @@ pub(crate) struct Conversation {
 }
 
 impl Conversation {
-    pub(crate) fn new(id: ClientId) -> Conversation {
+    pub(crate) fn new(id: ClientId, channel: Option<Channel>) -> Conversation {
         Conversation {
             id,
+            channel,
             unread: Vec::new(),
             account: Account::new(id),
             is_closing: false,
@@ -287,13 +315,22 @@ impl Conversation {
     /// Removes and returns all of its output.
     pub(crate) fn flush(&mut self, ledger: &mut Ledger) -> Bytes {
         let mut written = Vec::new();
-        while self.account.output.pending_bytes() > 0 {
-            self.account.flush(ledger, &mut written, &mut 0).expect("a vector takes everything");
+        self.flush_to(ledger, |bytes| {
+            written.extend_from_slice(bytes);
+            bytes.len()
+        });
+        written.into()
+    }
+
+    /// Offers its output to `write`, which returns how many bytes it has accepted.
+    pub(crate) fn flush_to(&mut self, ledger: &mut Ledger, write: impl FnMut(&[u8]) -> usize) {
+        let socket = &mut Socket(write);
+        while self.account.flush(ledger, socket, &mut 0).expect("it cannot fail") == Flushed::Paused
+        {
         }
         self.drained_bytes += self.account.take_drained().unwrap_or(0);
         self.behind.extend(self.account.take_behind(ledger));
         self.settle(ledger);
-        written.into()
     }
 
     /// Whether the node must be notified that the output has drained.
@@ -308,6 +345,7 @@ impl Conversation {
     }
 
     fn settle(&mut self, ledger: &mut Ledger) {
-        ledger.settle(&mut self.account, &self.codec, 0);
+        let input_bytes = self.channel.map_or(0, |_| self.unread.len());
+        ledger.settle(&mut self.account, &self.codec, if self.is_closed { 0 } else { input_bytes });
     }
 }

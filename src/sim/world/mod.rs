@@ -16,6 +16,7 @@ pub(super) mod server;
 pub(super) mod sparse_file;
 #[cfg(test)]
 mod storage_tests;
+mod taps;
 pub(super) mod turns;
 
 use std::collections::BTreeMap;
@@ -384,8 +385,10 @@ impl World {
 
     pub(super) fn schedule_network(&mut self) {
         for (host, stream) in self.network.take_writable() {
-            if let Host::Server(id) = host {
-                self.deliver(id, PendingInput::Writable(stream));
+            match host {
+                Host::Server(id) => self.deliver(id, PendingInput::Writable(stream)),
+                Host::Proxy => self.continue_proxy_output(stream),
+                _ => {}
             }
         }
         for plan in self.network.take_plans() {

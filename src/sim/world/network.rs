@@ -97,6 +97,8 @@ pub(crate) struct Network {
     pub(crate) proxy_cuts: BTreeSet<(Host, Host)>,
     /// Rate limits towards clients, in bytes per second.
     pub(crate) slow_clients: BTreeMap<usize, u64>,
+    /// The same between the proxy and the nodes, in each direction.
+    pub(crate) proxy_rate: Option<u64>,
     /// Machines without power.
     pub(crate) powered_off: BTreeSet<ServerId>,
     /// Maps a node to the other node that answers at its address.
@@ -127,6 +129,7 @@ impl Network {
             receive_blocked: BTreeSet::new(),
             proxy_cuts: BTreeSet::new(),
             slow_clients: BTreeMap::new(),
+            proxy_rate: None,
             powered_off: BTreeSet::new(),
             misrouted: BTreeMap::new(),
             slow: BTreeMap::new(),
@@ -161,6 +164,14 @@ impl Network {
             Arrival::Ended | Arrival::Closed => 0,
         };
         lane.in_flight + lane.held.iter().map(length).sum::<usize>()
+    }
+
+    /// How much the kernel accepts at this end of a proxy's connection. It fills only on a slow link.
+    pub(crate) fn shared_space(&self, id: StreamId, end: usize) -> usize {
+        match self.rate(id, end) {
+            Some(_) => limits::CHANNEL_UNSENT_BYTES.saturating_sub(self.pending_bytes(id, end)),
+            None => usize::MAX,
+        }
     }
 
     /// Requests a notification when this end becomes writable. Returns false if no data is pending.
@@ -359,6 +370,7 @@ impl Network {
         match (hosts[end], hosts[1 - end]) {
             (Host::Server(from), Host::Server(to)) => self.slow.get(&(from, to)).copied(),
             (Host::Server(_), Host::Client(client)) => self.slow_clients.get(&client).copied(),
+            (Host::Server(_), Host::Proxy) | (Host::Proxy, Host::Server(_)) => self.proxy_rate,
             _ => None,
         }
     }

@@ -19,6 +19,7 @@ use super::link::Port;
 use super::network::{Arrival, Host, StreamId};
 use super::process::PendingInput;
 use super::server::client_address;
+use super::taps::Tap;
 use super::{Event, World};
 use crate::script::{Fault, Kind, Script, Settings};
 use crate::workload::applications::Applications;
@@ -119,6 +120,11 @@ pub(crate) struct ProxyHost {
     pub(crate) sockets: BTreeMap<StreamId, SocketId>,
     /// The output of the sockets whose node has not been reached yet.
     dialling: BTreeMap<SocketId, Vec<u8>>,
+    /// The connections that links share.
+    pub(crate) taps: BTreeMap<SocketId, Tap>,
+    /// The output that a slow link, or a client that does not read, has not accepted.
+    backlogs: BTreeMap<SocketId, Vec<u8>>,
+    pub(crate) stuck_clients: BTreeSet<SocketId>,
     /// The node that the proxy has last opened a client's link to.
     pub(crate) busiest: ServerId,
     tick_at: Instant,
@@ -128,6 +134,10 @@ pub(crate) struct ProxyHost {
 }
 
 impl ProxyHost {
+    pub(crate) fn buffer_bytes(&self) -> usize {
+        self.processes.values().map(|proxy| proxy.report().buffer_bytes).sum()
+    }
+
     fn newest(&self) -> u64 {
         self.processes.keys().next_back().copied().unwrap_or(0)
     }
@@ -188,6 +198,7 @@ impl World {
             settings.timeout = Duration::from_millis(random.random_range(100..600));
         }
         let (processes, forced, streams, sockets, dialling) = Default::default();
+        let (taps, backlogs, stuck_clients) = Default::default();
         self.proxy = Some(ProxyHost {
             processes,
             settings,
@@ -195,6 +206,9 @@ impl World {
             streams,
             sockets,
             dialling,
+            taps,
+            backlogs,
+            stuck_clients,
             busiest: ServerId(1),
             tick_at: self.now,
             unread: None,
@@ -224,7 +238,8 @@ impl World {
         let sockets = host.streams.keys().chain(host.dialling.keys()).copied();
         let sockets: Vec<_> = sockets.filter(|it| it.owner() / OWNERS == number).collect();
         // A connection that is still cancelling a pop may have no socket.
-        let owners = (1..=proxy.report().counters.connections + 100).map(|it| number * OWNERS + it);
+        let owners =
+            (1..=proxy.report().counters.connections + 1000).map(|it| number * OWNERS + it);
         host.forced
             .extend(owners.filter(|it| proxy.has_connection(SocketId(it * SocketId::FIRST))));
         sockets.into_iter().for_each(|socket| self.execute_proxy_effect(Effect::Close(socket)));
@@ -268,7 +283,17 @@ impl World {
             return unread.push((stream, what));
         }
         let Some(socket) = self.proxy_host().sockets.get(&stream).copied() else { return };
-        self.observe_proxy_input(socket, &what);
+        match self.proxy_host().taps.get_mut(&socket).map(|tap| tap.arrivals(&what)) {
+            Some(arrivals) => {
+                for (link, what) in arrivals {
+                    self.observe_proxy_input(link, &what);
+                    if matches!(what, Arrival::Closed) {
+                        self.note_replaced_link();
+                    }
+                }
+            }
+            None => self.observe_proxy_input(socket, &what),
+        }
         let proxy = self.proxy_host().process_of(socket).expect("its socket is open");
         match what {
             Arrival::Bytes(bytes) => proxy.receive(now, socket, &bytes),
@@ -310,13 +335,16 @@ impl World {
     fn execute_proxy_effects(&mut self) {
         let (now, newest) = (self.now, self.proxy_host().newest());
         for number in [newest - 1, newest] {
-            let Some(proxy) = self.proxy_host().processes.get_mut(&number) else { continue };
-            let mut effects = Vec::new();
-            proxy.take_effects(&mut effects);
-            let is_done = number != newest && proxy.clients() == 0;
-            effects.into_iter().for_each(|effect| self.execute_proxy_effect(effect));
-            if is_done {
-                self.exit_proxy(number);
+            while let Some(proxy) = self.proxy_host().processes.get_mut(&number) {
+                let (has_effects, mut effects) = (proxy.flush_links(), Vec::new());
+                proxy.take_effects(&mut effects);
+                let is_done = number != newest && proxy.clients() == 0;
+                effects.into_iter().for_each(|effect| self.execute_proxy_effect(effect));
+                if is_done {
+                    self.exit_proxy(number);
+                } else if !has_effects {
+                    break;
+                }
             }
         }
         let host = self.proxy_host();
@@ -328,8 +356,42 @@ impl World {
         }
     }
 
+    /// The next node may be unable to rule out a change to a watched key.
+    fn note_replaced_link(&mut self) {
+        if !has_healthy_nodes(&self.script) {
+            self.checkers.replaced.push((ANY_NODE, self.now));
+        }
+    }
+
+    /// Shows the checks an effect, or what it means for each link if it concerns a shared connection.
+    fn show_proxy_effect(&mut self, effect: &Effect) {
+        let host = self.proxy_host();
+        if let Effect::Connect(socket, address) = effect
+            && host.process_of(*socket).is_some_and(|proxy| proxy.is_shared(*socket))
+        {
+            host.taps.insert(*socket, Tap::new(node_at(address)));
+        }
+        let tap = match effect {
+            Effect::Send(socket, _) | Effect::Close(socket) | Effect::Reset(socket) => {
+                host.taps.get_mut(socket)
+            }
+            _ => None,
+        };
+        let Some((node, effects)) = tap.map(|tap| (tap.node, tap.effects(effect))) else {
+            return self.observe_proxy_effect(effect);
+        };
+        for effect in effects {
+            self.observe_proxy_effect(&effect);
+            match effect {
+                Effect::Connect(..) => self.proxy_host().busiest = node,
+                Effect::Close(_) => self.note_replaced_link(),
+                _ => {}
+            }
+        }
+    }
+
     fn execute_proxy_effect(&mut self, effect: Effect) {
-        self.observe_proxy_effect(&effect);
+        self.show_proxy_effect(&effect);
         let (now, host) = (self.now, self.proxy_host());
         match effect {
             Effect::Connect(socket, address) => self.connect_proxy(socket, &address),
@@ -341,15 +403,16 @@ impl World {
             // A reset cannot recall the packets that have left, so they all still arrive.
             Effect::Close(socket) | Effect::Reset(socket) => {
                 host.dialling.remove(&socket);
+                host.taps.remove(&socket);
+                host.backlogs.remove(&socket);
                 let Some(stream) = host.streams.remove(&socket) else { return };
                 host.sockets.remove(&stream);
                 self.network.close(now, stream, usize::from(socket.is_client()));
-                if !socket.is_client() && !has_healthy_nodes(&self.script) {
-                    // The next node may be unable to rule out a change to a watched key.
-                    self.checkers.replaced.push((ANY_NODE, now));
+                if !socket.is_client() {
+                    self.note_replaced_link();
                 }
             }
-            Effect::Log(_, text) | Effect::Exit(text) => self.trace(|| format!("proxy: {text}")),
+            Effect::Log(_, text) => self.trace(|| format!("proxy: {text}")),
         }
     }
 
@@ -373,20 +436,23 @@ impl World {
         let host = self.proxy_host();
         host.streams.insert(socket, stream);
         host.sockets.insert(stream, socket);
-        if host.has_connection(socket) {
-            host.busiest = id;
-        }
         output.into_iter().for_each(|output| self.send_from_proxy(socket, output.into()));
     }
 
     /// Some sends to a node are split, and their second part is late.
     fn send_from_proxy(&mut self, socket: SocketId, mut bytes: Bytes) {
         let now = self.now;
-        let ProxyHost { streams, dialling, random, .. } = self.proxy_host();
+        let is_slow = self.network.proxy_rate.is_some() && !socket.is_client();
+        let ProxyHost { streams, dialling, backlogs, stuck_clients, random, .. } =
+            self.proxy_host();
         if let Some(output) = dialling.get_mut(&socket) {
             return output.extend_from_slice(&bytes);
         }
         let Some(stream) = streams.get(&socket).copied() else { return };
+        if is_slow || stuck_clients.contains(&socket) {
+            backlogs.entry(socket).or_default().extend_from_slice(&bytes);
+            return self.write_backlog(socket, stream);
+        }
         if !socket.is_client() && random.random_bool(0.3) {
             let first = bytes.split_to(random.random_range(0..bytes.len()));
             let delay = Duration::from_micros(random.random_range(0..5000));
@@ -394,5 +460,27 @@ impl World {
             self.network.hold_up(now.after(delay), stream, 0);
         }
         self.network.send(now, stream, usize::from(socket.is_client()), bytes);
+    }
+
+    /// Writes what the kernel accepts of a socket's backlog, and tells the proxy of the rest.
+    fn write_backlog(&mut self, socket: SocketId, stream: StreamId) {
+        let space = if socket.is_client() { 0 } else { self.network.shared_space(stream, 0) };
+        let (now, host) = (self.now, self.proxy_host());
+        let Some(backlog) = host.backlogs.get_mut(&socket) else { return };
+        let sent = Bytes::from_iter(backlog.drain(..space.min(backlog.len())));
+        let left = backlog.len();
+        host.process_of(socket).into_iter().for_each(|it| it.set_backlog(now, socket, left));
+        if !sent.is_empty() {
+            self.network.send(now, stream, 0, sent);
+        }
+        self.network.await_writable(stream, 0);
+    }
+
+    /// A slow link has delivered some of the proxy's output.
+    pub(super) fn continue_proxy_output(&mut self, stream: StreamId) {
+        if let Some(socket) = self.proxy_host().sockets.get(&stream).copied() {
+            self.write_backlog(socket, stream);
+            self.execute_proxy_effects();
+        }
     }
 }

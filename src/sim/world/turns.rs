@@ -206,6 +206,7 @@ impl World {
             let end = network.end_of(stream, Host::Server(id));
             kernel_bytes - end.map_or(0, |end| network.pending_bytes(stream, end)).min(kernel_bytes)
         });
+        process.set_shared_space(|stream| network.shared_space(stream, 1));
         let had_failed = server.disk.with(|state| state.has_failed());
         let outputs_before = process.output_count();
         let executed = process.execute_effects(kill_after, |packet, frame| {

@@ -25,6 +25,9 @@ pub fn set_cork(stream: &impl AsFd, is_corked: bool) {
 /// Does nothing, so a connection with unacknowledged data lasts until TCP gives up.
 pub(crate) fn set_user_timeout(_stream: &impl AsFd, _timeout: Duration) {}
 
+/// Does nothing, so the socket accepts as much as its send buffer holds.
+pub fn limit_unsent(_stream: &impl AsFd, _bytes: usize) {}
+
 /// Fails: only systemd on Linux uses such an address.
 pub(crate) fn abstract_address(_name: &[u8]) -> io::Result<SocketAddr> {
     Err(io::Error::new(io::ErrorKind::Unsupported, "this build has no abstract Unix sockets"))

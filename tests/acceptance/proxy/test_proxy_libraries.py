@@ -210,7 +210,14 @@ def test_bullmq_completes_each_job_once_during_a_rolling_upgrade(
     for node in cluster.nodes:
         node.settings |= password_file(node, PASSWORD)
         node.credentials = [PASSWORD]
-    proxy = Proxy(cluster.start(), binaries=old_bin if build == "old" else BIN).start()
+    cluster.start()
+    # A new proxy uses only upgraded nodes, so it needs two of them to hide the restart of one.
+    for node in cluster.nodes[: 2 if build == "new" else 0]:
+        node.stop()
+        node.bin = BIN
+        node.start()
+        cluster.wait_ready()
+    proxy = Proxy(cluster, binaries=old_bin if build == "old" else BIN).start()
     assert proxy.pipeline(["DBSIZE"])[0].code == "NOAUTH"
     with proxy.closing_no_client():
         application = Application(cluster, "bullmq", proxy.port, PASSWORD)

@@ -5,6 +5,7 @@ TCP's back-off, or what the kernel still delivers after a close.
 """
 
 import os
+import re
 import subprocess
 import threading
 import time
@@ -69,9 +70,13 @@ def node_ports(proxy):
 
 
 def link_port(client):
-    """The port of the proxy's connection to the node for this client."""
-    fields = dict(field.split(b"=", 1) for field in client.call("CLIENT", "INFO").split())
-    return int(fields[b"addr"].rsplit(b":", 1)[1])
+    """The port of the connection that this client shares, which has carried the only long reply."""
+    node_port = next(it for it in client.call("INFO", "server").split() if b"tcp_port:" in it)
+    client.call("ECHO", "x" * 1_000_000)
+    ss = ["ss", "-tinHO", "state", "established", f"dport = :{int(node_port[9:])}"]
+    pattern = r":(\d+) .*?:\d+ .*bytes_received:\d{7}"
+    [port] = re.findall(pattern, subprocess.check_output(ss, text=True))
+    return int(port)
 
 
 # With one node, the first to answer after the outage is always the client's own.

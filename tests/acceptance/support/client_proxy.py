@@ -8,11 +8,11 @@ with proxy.connect() as client, links.cut([links.busiest()]):
 """
 
 import os
+import re
 import socket
 import subprocess
 import threading
 import time
-from collections import Counter
 from contextlib import contextmanager, suppress
 
 import requests
@@ -136,7 +136,6 @@ class Links:
         self._nodes, self._delay_s = cluster.nodes, delay_s
         self._cuts = set()
         self._awaited = set()
-        self._open = Counter()
         self._changed = threading.Condition()
         self._reboots = 0
         for node in cluster.nodes:
@@ -148,8 +147,13 @@ class Links:
             spawn(self._accept, listener, node)
 
     def busiest(self):
-        """Return the node with the most connections. A proxy has one to each for health checks."""
-        return max(self._nodes, key=self._open.__getitem__)
+        """Return the node with the most channels, whose ports are below those of real connections."""
+
+        def channels(node):
+            clients = node.call("CLIENT", "LIST", "NODE", "self")
+            return sum(int(port) < 2**15 for port in re.findall(rb" addr=\S+:(\d+)", clients))
+
+        return max(self._nodes, key=channels)
 
     @contextmanager
     def cut(self, nodes, directions=(REQUESTS, REPLIES)):
@@ -197,15 +201,11 @@ class Links:
 
     def _relay(self, near, node):
         with near, suppress(OSError), socket.create_connection((HOST, node.port)) as far:
-            with self._changed:
-                self._open[node] += 1
             back = threading.Thread(
                 target=self._copy, args=(far, near, (node, REPLIES)), daemon=True
             )
             back.start()
             self._copy(near, far, (node, REQUESTS))
-            with self._changed:
-                self._open[node] -= 1
             back.join()
 
     def _copy(self, source, sink, link):

@@ -556,10 +556,9 @@ def scripts_and_transactions(_number):
     return [script, ["MULTI"], ["INCR", "pipelined"], script, ["EXEC"]]
 
 
-@pytest.mark.parametrize("build", ["old", "new"])
-def test_proxy_hides_an_upgrade_and_the_way_back(new_cluster, old_bin, build):
+def test_old_proxy_hides_an_upgrade_and_the_way_back(new_cluster, old_bin):
     cluster = new_cluster(3, SETTINGS, old_bin).start()
-    proxy = Proxy(cluster, binaries=old_bin if build == "old" else BIN).start()
+    proxy = Proxy(cluster, binaries=old_bin).start()
     with (
         proxy.closing_no_client(),
         consuming(proxy.connect) as advance,
@@ -584,10 +583,40 @@ def test_proxy_hides_an_upgrade_and_the_way_back(new_cluster, old_bin, build):
     assert_no_faults(cluster.nodes)
 
 
-@pytest.mark.parametrize("build", ["old", "new"])
-def test_proxy_carries_a_watch_between_releases(new_cluster, old_bin, build):
+def test_new_proxy_waits_for_an_upgraded_node_and_uses_any(new_cluster, old_bin):
     cluster = new_cluster(3, SETTINGS, old_bin).start()
-    proxy = Proxy(cluster, binaries=old_bin if build == "old" else BIN).start()
+    seed, first, second = cluster.nodes
+    proxy = Proxy(cluster, binaries=BIN, seeds=[seed]).start(wait=False)
+
+    def move(node, binaries):
+        node.env = HOLD
+        restart(cluster, node, binaries)
+
+    def is_waiting():
+        answer = proxy.get("/readyz")
+        return not answer.ok and answer.text.count("upgrade the nodes before their proxies") == 3
+
+    wait_for("the proxy to find only older nodes", is_waiting)
+    move(first, BIN)
+    proxy.wait_ready()
+    with proxy.closing_no_client(), proxy.connect() as client:
+        assert client.call("INCR", "visits") == 1
+        move(second, BIN)
+        move(first, old_bin)
+        assert client.call("INCR", "visits") == 2
+        move(second, old_bin)
+        wait_for("the proxy to lose its last node", is_waiting)
+        for node in cluster.nodes:
+            node.env = {}
+            restart(cluster, node, BIN)
+        assert client.call("INCR", "visits") == 3
+    cluster.wait_ready()
+    assert_no_faults(cluster.nodes)
+
+
+def test_old_proxy_carries_a_watch_between_releases(new_cluster, old_bin):
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
+    proxy = Proxy(cluster, binaries=old_bin).start()
     watchers = {"unchanged": proxy.connect(), "changed": proxy.connect()}
     for binaries in (BIN, old_bin):
         for key, watcher in watchers.items():

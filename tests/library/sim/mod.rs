@@ -4,6 +4,7 @@
 //! failures.
 
 mod bystanders;
+mod channels;
 mod departures;
 mod fairness;
 mod fence;

@@ -16,6 +16,9 @@ use raftkv_sim::{run, run_seed, shrink, swarm};
 /// The number of seeds to try if the recorded one does not catch the mutation.
 const MORE_SEEDS: u64 = 60;
 
+/// The mutations that these tests name need no seed.
+const PROXY_SCENARIOS: &str = include_str!("../../../src/proxy/tests/mutations.rs");
+
 /// The recorded seed of each mutation.
 fn recorded() -> BTreeMap<String, u64> {
     let lines = include_str!("mutants.txt").lines().filter(|line| !line.starts_with('#'));
@@ -39,7 +42,9 @@ fn every_mutation_without_a_script_is_caught_by_a_seed_that_otherwise_passes() {
                 loop {
                     let next = left.lock().expect("the lock is not poisoned").next();
                     let Some(mutation) = next else { return };
-                    if scripted.iter().any(|name| name == mutation.name()) {
+                    if scripted.iter().any(|name| name == mutation.name())
+                        || PROXY_SCENARIOS.contains(&format!("with(Mutation::{mutation:?},"))
+                    {
                         continue;
                     }
                     let first = recorded.get(mutation.name()).copied();

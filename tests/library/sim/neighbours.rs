@@ -61,7 +61,9 @@ impl Habit {
         let (large, medium) = (|| "L".repeat(LARGE_BYTES), || "M".repeat(MEDIUM_BYTES));
         match self {
             Habit::WritesLarge | Habit::Deserts => {
-                vec![format!("SET cache:large {}", large()), "GET cache:large".to_owned()]
+                // The same value again would be refused as the resend of a write that was given up.
+                let value = format!("{:020}{}", cluster.now().0, &large()[20..]);
+                vec![format!("SET cache:large {value}"), "GET cache:large".to_owned()]
             }
             Habit::IgnoresReplies => {
                 // A read between writes is in the log before the client can be paused.

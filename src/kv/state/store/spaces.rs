@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use raftkv_base::limits;
+use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::types::{ClusterTime, LeaseId, Revision};
 use raftkv_commands::Scope;
 use raftkv_proto::notify::NotifyFlags;
@@ -316,6 +317,7 @@ impl Store {
             user.as_ref().map(User::encode).as_ref().map(String::as_bytes),
         );
         Arc::make_mut(&mut self.users).set(name, user);
+        self.batch_user.decision.take_if(|_| !is_on(Mutation::BatchUserIsDecidedOnce));
     }
 
     /// Applies [`EmptyPayload::PasswordRequired`](raftkv_proto::empty_payload::EmptyPayload). A
@@ -334,7 +336,7 @@ impl Store {
         for record in self.internals(scope::USERS, b"") {
             users.set(&String::from_utf8_lossy(record.key), Some(User::decode(record.value)));
         }
-        self.users = Arc::new(users);
+        (self.users, self.batch_user.decision) = (Arc::new(users), None);
     }
 
     /// Removes the keys of earlier command sets that lie where the other spaces will be.

@@ -54,6 +54,8 @@ impl Condition {
 pub(crate) struct Modes {
     /// Its commands need permission.
     pub(crate) is_checked: bool,
+    /// It has permission for all of them.
+    pub(crate) may_do_anything: bool,
     /// It has a subscription, a watch or a monitor.
     pub(crate) listens: bool,
     /// It wants to be redirected to the leader, which is another node.
@@ -64,8 +66,10 @@ impl Modes {
     #[inline]
     pub(crate) fn of(backend: &Backend, id: ClientId, client: &Client) -> Modes {
         let is_moved = backend.config.client.redirect == Redirect::Moved;
+        let is_checked = !access::is_unchecked(backend, client);
         Modes {
-            is_checked: !access::is_unchecked(backend, client),
+            is_checked,
+            may_do_anything: !is_checked || access::may_do_anything(backend, client),
             listens: backend.subscriptions.has(id),
             is_redirected: (is_moved || client.settings.takes_redirects)
                 && !client.is_http

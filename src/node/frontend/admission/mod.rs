@@ -92,7 +92,7 @@ impl Admission<'_> {
         };
         let (call, is_data) = (*call, command.is_data());
         let permission =
-            if modes.is_checked { access::check(backend, client, call) } else { Ok(()) };
+            if modes.may_do_anything { Ok(()) } else { access::check(backend, client, call) };
         let shortage = condition
             .growth_refusal
             .and_then(|_| backend.growth_refusal_of(client, mark.is_some(), call));

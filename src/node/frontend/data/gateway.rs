@@ -21,7 +21,6 @@ use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::testing::{Mark, reached, recount};
 use raftkv_base::types::{BatchSeq, Boot, ClientId, Instant, LogIndex};
 use raftkv_commands::CommandArgs;
-use raftkv_kv::trial::has_script;
 use raftkv_proto::args::Args;
 use raftkv_proto::batch::{Batch, BatchBuilder, BatchStatus};
 use raftkv_proto::message::{BatchId, GatewayId};
@@ -226,26 +225,35 @@ impl Gateway {
         self.open.is_none() && self.waiting.is_empty() && is_decided
     }
 
-    /// Adds a write to the open batch, and returns whether it contains a script. Such a command has
-    /// a batch to itself, so that no other shares its limits, its timestamp or its delay.
+    /// Whether the next write's batch can state this user, so that the write need not name it.
+    #[inline]
+    pub(crate) fn can_state(&self, user: &[u8]) -> bool {
+        self.open.as_ref().is_none_or(|it| it.origins.is_empty() || it.builder.user() == user)
+    }
+
+    /// Adds a write to the open batch. One that contains a script has
+    /// a batch to itself, so that no other shares its limits, its timestamp or its delay. A new batch
+    /// states `user`, which is that of the write unless that names its own.
     pub(crate) fn push_write(
         &mut self,
         now: Instant,
         origin: Origin,
-        call: CommandArgs<'_>,
-    ) -> bool {
-        let (command, args) = call;
-        let is_script = has_script(command.logged(args));
+        (command, args): CommandArgs<'_>,
+        user: &[u8],
+        is_script: bool,
+    ) {
         let is_full =
             |it: &UnsentBatch| it.bytes() >= self.window.chunk_bytes() || !it.builder.fits(&args);
         if self.open.as_ref().is_some_and(|it| is_script || it.is_script || is_full(it)) {
             self.end_batch();
         }
         let unsent = self.open_batch(now);
+        if unsent.origins.is_empty() && !user.is_empty() {
+            unsent.builder = BatchBuilder::of_user(user);
+        }
         unsent.builder.push(command.code, &args);
         unsent.origins.push(origin);
         unsent.is_script = is_script;
-        is_script
     }
 
     /// Whether the next write would directly follow this command of a client, in the same batch.
@@ -304,7 +312,8 @@ impl Gateway {
                 continue;
             }
             self.waiting_bytes -= unsent.bytes();
-            let old = std::mem::take(&mut unsent.builder);
+            let new = BatchBuilder::of_user(unsent.builder.user());
+            let old = std::mem::replace(&mut unsent.builder, new);
             let commands = old.commands().zip(std::mem::take(&mut unsent.origins));
             let mut removed = Vec::new();
             for (position, (command, origin)) in commands.enumerate() {
@@ -442,7 +451,7 @@ impl Gateway {
     fn renumber(&mut self) {
         for pending in &mut self.pending {
             let batch = Batch::decode(&pending.payload).expect("the gateway built it");
-            let mut builder = BatchBuilder::default();
+            let mut builder = BatchBuilder::of_user(batch.user);
             batch.commands().for_each(|command| builder.push(command.code, &command.args));
             pending.seq = self.next_seq;
             self.next_seq = pending.seq.next();

@@ -273,9 +273,12 @@ impl DataPath {
         if let Some(mark) = routing.mark {
             command.wrap(Logged::InSession { mark, inner: command.logged() }.header(&TABLE));
         }
-        if let Some((scope, user)) = writes::needed_scope(backend, origin, command.logged(), sent) {
-            let wrapper = Logged::Scoped { scope, user: user.as_bytes(), inner: command.logged() };
-            command.wrap(wrapper.header(&TABLE));
+        let (scope, user) = writes::context_of(backend, origin, command.logged(), sent);
+        if scope.is_some() || !user.is_empty() {
+            command.wrap(
+                writes::scoped(scope.unwrap_or(origin.scope), user.as_bytes(), command.logged())
+                    .header(&TABLE),
+            );
         }
         let own = backend.identity();
         self.uploader.start(&mut backend.clients, own, origin, command);

@@ -492,6 +492,9 @@ impl DataPath {
         if backend.replica.is_expiry_blocked(now) {
             return;
         }
+        if !self.reads.early.is_empty() {
+            backend.replica.raft_mut().note_waiting_follower(now);
+        }
         // Some of the followers' requests need no round.
         self.reads.early.retain(|&(from, id)| {
             let Some(committed) = backend.replica.raft().read_index_for(from) else { return true };

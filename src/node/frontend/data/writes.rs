@@ -32,7 +32,7 @@ use super::gateway::Pending;
 use super::pending_reads::{HeldReads, Responder};
 use super::uploads::Uploader;
 use crate::assembly::backend::Backend;
-use crate::clients::{Client, Clients, Login, Origin};
+use crate::clients::{Clients, Login, Origin};
 use crate::effect::Effect;
 use crate::replies::not_executed;
 use crate::subscriptions::Reachable;
@@ -140,9 +140,9 @@ impl BatchObserver for Answering<'_> {
 }
 
 impl DataPath {
-    /// Adds a write to the open batch. It is wrapped with its database, protocol and user if its
-    /// result depends on them. `sent` is the client's own command, which `command` may wrap
-    /// already.
+    /// Adds a write to the open batch. It is wrapped with its database, protocol and user, unless
+    /// its result depends only on a user that the batch states. `sent` is the client's own command,
+    /// which `command` may wrap already.
     #[inline]
     pub(crate) fn push_scoped(
         &mut self,
@@ -153,15 +153,19 @@ impl DataPath {
         sent: &Spec,
     ) {
         let inner = command.logged(args);
+        let (scope, user) = context_of(backend, origin, inner, sent);
+        let (user, is_script) = (user.as_bytes(), has_script(inner));
+        let may_state = !is_script && backend.replica.machine().command_set().states_batch_users();
+        let stated = if may_state { user } else { &[] };
         let wrapped;
-        let (command, args) = match needed_scope(backend, origin, inner, sent) {
-            None => (command, args),
-            Some((scope, user)) => {
-                wrapped = Logged::Scoped { scope, user: user.as_bytes(), inner }.encode(&TABLE);
+        let (command, args) =
+            if scope.is_none() && stated.len() == user.len() && self.gateway.can_state(user) {
+                (command, args)
+            } else {
+                wrapped = scoped(scope.unwrap_or(origin.scope), user, inner).encode(&TABLE);
                 (wrapped.spec, wrapped.args())
-            }
-        };
-        let is_script = self.gateway.push_write(now, origin, (command, args));
+            };
+        self.gateway.push_write(now, origin, (command, args), stated, is_script);
         // Keys are evicted only between batches.
         let store = backend.replica.uncommitted_store();
         if Growth::is_unpredictable(command.logged(args), store, &mut self.has_moved_keys) {
@@ -365,38 +369,38 @@ fn audit_calls(
     }
 }
 
-/// The scope and the user that a write must be logged with, if its result depends on them.
+/// The scope of a write, if its result depends on that, and its user. An anonymous client has none.
 #[inline(always)]
-pub(super) fn needed_scope<'a>(
+pub(super) fn context_of<'a>(
     backend: &'a Backend,
     origin: Origin,
     command: BatchCommand<'_>,
     sent: &Spec,
-) -> Option<(Scope, Cow<'a, str>)> {
-    let has_users = !backend.replica.outline().users().is_empty();
+) -> (Option<Scope>, Cow<'a, str>) {
     let needs_protocol = origin.scope.is_resp3
         && (sent.group != Group::String || sent.has(Trait::RepliesWithFloats));
-    // A logged write without a user counts as anonymous. Users may be created before this write is
-    // applied, so it names a logged-in client's user even if none exist yet.
-    let client = backend.clients.get(origin.client);
-    let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
-    let needs_user = has_users || !is_anonymous;
     let tracks_reads = backend.subscriptions.trackers.tracks(origin) && has_script(command);
-    let is_plain = origin.scope.database == 0
-        && !origin.scope.is_chained
-        && !needs_user
-        && !needs_protocol
-        && !tracks_reads;
-    if is_plain {
-        return None;
-    }
-    let name = client.filter(|_| needs_user).map_or("", |client| client.user());
-    let user: Cow<'_, str> = match client.and_then(Client::unconfirmed_proof) {
-        _ if is_anonymous => ANONYMOUS.into(),
-        Some(proof) => proof.after_name(name).into(),
-        None => name.into(),
-    };
-    Some((Scope { tracks_reads, ..origin.scope }, user))
+    // Users may be created before this write is applied, so it names a logged-in client's user even if
+    // none exist yet.
+    let client = backend.clients.get(origin.client).filter(|it| it.login != Login::Anonymous);
+    let user: Cow<'_, str> = client.map_or("".into(), |client| match client.unconfirmed_proof() {
+        Some(proof) => proof.after_name(client.user()).into(),
+        None => client.user().into(),
+    });
+    // The permissions of an HTTP request differ.
+    let is_checked = || !user.is_empty() || !backend.replica.outline().users().is_empty();
+    let is_needed = origin.scope.database != 0
+        || origin.scope.is_chained
+        || origin.scope.is_http && is_checked()
+        || needs_protocol
+        || tracks_reads;
+    (is_needed.then_some(Scope { tracks_reads, ..origin.scope }), user)
+}
+
+/// The wrapper for the result of [`context_of`].
+pub(super) fn scoped<'a>(scope: Scope, user: &'a [u8], inner: BatchCommand<'a>) -> Logged<'a> {
+    let user = if user.is_empty() { ANONYMOUS.as_bytes() } else { user };
+    Logged::Scoped { scope, user, inner }
 }
 
 /// Starts applying one of this node's batches. If the leader emptied it, its writes are refused

@@ -34,7 +34,7 @@ pub(crate) fn change_users(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     // A trial run cannot replay a change of users, so the change gets a batch of its own.
     let gateway = &mut call.data.gateway;
     gateway.end_batch();
-    gateway.push_write(call.now, origin, (change.spec, change.args()));
+    gateway.push_write(call.now, origin, (change.spec, change.args()), &[], false);
     gateway.end_batch();
     LATER
 }

@@ -39,8 +39,8 @@ const SALT: u64 = 0xa991_5eed_a991_5eed;
 /// What the way to the proxy and back may add to its timeout.
 const REPLY_SLACK: Duration = Duration::from_millis(50);
 
-/// How long the proxy may take to find a dead link that only waits for pushes or a blocked command.
-const DETECTION: Duration = Duration::from_secs(3);
+/// How long the proxy may take to find a dead connection.
+const DETECTION: Duration = Duration::from_secs(1);
 
 /// Why the proxy may close a connection after a failure of nodes.
 const REASONS: [&str; 3] =
@@ -76,8 +76,8 @@ pub(crate) struct Applications {
     broken: BTreeSet<u64>,
     /// When each connection has last received bytes from its client.
     last_input: BTreeMap<u64, Instant>,
-    /// The connection that has last received bytes from a node, and when.
-    last_heard: (u64, Instant),
+    /// When each connection has last received bytes from a node.
+    last_heard: BTreeMap<u64, Instant>,
 }
 
 impl Applications {
@@ -105,7 +105,7 @@ impl Applications {
             left: BTreeSet::new(),
             broken: BTreeSet::new(),
             last_input: BTreeMap::new(),
-            last_heard: (0, Instant::ZERO),
+            last_heard: BTreeMap::new(),
         }
     }
 
@@ -343,7 +343,7 @@ impl World {
             }
             Arrival::Closed => _ = applications.broken.insert(socket.owner()),
             Arrival::Bytes(bytes) if !socket.is_client() => {
-                applications.last_heard = (socket.owner(), now);
+                applications.last_heard.insert(socket.owner(), now);
                 let is_own = |it: &Application| {
                     it.connection.is_some_and(|(_, own)| own.owner() == socket.owner())
                 };
@@ -356,12 +356,12 @@ impl World {
         }
     }
 
-    /// Tells the applications' checks that a link delivers nothing until some time.
+    /// Tells the applications' checks that one of the proxy's connections delivers nothing until some time.
     pub(crate) fn observe_delayed_link(&mut self, stream: StreamId, until: Instant) {
-        let Some(socket) = self.proxy_host().sockets.get(&stream).copied() else { return };
-        let until = until.min(self.now.after(DETECTION));
-        if let Some(application) = self.applications().owner_of(socket) {
-            application.delayed_until = application.delayed_until.max(until);
+        let (until, host) = (until.min(self.now.after(DETECTION)), self.proxy_host());
+        if host.sockets.get(&stream).is_some_and(|socket| host.taps.contains_key(socket)) {
+            let applications = self.applications().all.iter_mut();
+            applications.for_each(|it| it.delayed_until = it.delayed_until.max(until));
         }
     }
 
@@ -373,7 +373,7 @@ impl World {
             Effect::Connect(socket, _) => {
                 // A link is also replaced after a refused transaction. Nothing is in doubt then,
                 // and a client that has only closed its sending side still expects its writes.
-                if applications.last_heard != (socket.owner(), now) {
+                if applications.last_heard.get(&socket.owner()) != Some(&now) {
                     applications.broken.insert(socket.owner());
                 }
                 applications.owner_of(*socket).into_iter().for_each(|it| it.linked_at = now)

@@ -180,8 +180,9 @@ impl Role for Worker {
     }
 
     fn next(&mut self, context: &mut Context<'_>) -> Vec<String> {
-        let timeout = ["0", "0", "0.05"][context.random.random_range(0..3)];
-        vec![format!("BLPOP p:queue{} {timeout}", self.sockets.len())]
+        let count = [1, 1, 2, 4][context.random.random_range(0..4)];
+        let timeouts = (0..count).map(|_| ["0", "0", "0.05"][context.random.random_range(0..3)]);
+        timeouts.map(|timeout| format!("BLPOP p:queue{} {timeout}", self.sockets.len())).collect()
     }
 
     /// Every job is also recorded in a list that nobody pops.
@@ -193,10 +194,13 @@ impl Role for Worker {
             }
             _ => (self.sockets.len(), "p:pushed"),
         };
-        self.jobs += 1;
+        // Several jobs at once let pipelined pops share a batch.
+        let count = [1, 1, 3][context.random.random_range(0..3)];
+        let jobs = Vec::from_iter((1..=count).map(|it| (self.jobs + it).to_string())).join(" ");
+        self.jobs += count;
         let push = format!(
-            "TXN THEN 3 RPUSH p:queue{queue} {0} THEN 3 RPUSH {record}{queue} {0}",
-            self.jobs
+            "TXN THEN {0} RPUSH p:queue{queue} {jobs} THEN {0} RPUSH {record}{queue} {jobs}",
+            2 + count
         );
         // Half of the time there are no jobs, so that the worker is blocked when a fault strikes.
         let is_busy =

@@ -3,6 +3,7 @@
 //! Turns follow `driver/turn.rs`, with message queues in place of sockets, and may pause between
 //! stages. A process sees only its own server's clock.
 
+mod channels;
 mod foreign;
 mod peers;
 mod steps;
@@ -10,6 +11,7 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use channels::SharedLink;
 use peers::{Dial, JoinProbe};
 use raftkv_base::limits;
 use raftkv_base::types::{
@@ -22,6 +24,7 @@ use raftkv_driver::turn;
 use raftkv_kv::engine::work::Until;
 use raftkv_node::diagnosis::limits::{CLIENT_BUFFERS, CLIENTS};
 use raftkv_node::{ClientInfo, Effect, Facts, Input, Node, PeersStamp, Requests};
+use raftkv_proto::channel_record::Signal;
 use raftkv_proto::hello;
 use raftkv_proto::hello::Hello;
 use raftkv_proto::message::Packet;
@@ -29,7 +32,7 @@ use raftkv_proto::reply::Reply;
 use raftkv_storage::{Storage, StorageError};
 
 use super::link;
-use super::link::{Conversation, PeerLink, Port};
+use super::link::{Channel, Conversation, PeerLink, Port};
 use super::network::StreamId;
 
 /// The target of a dial.
@@ -107,6 +110,7 @@ pub(crate) struct Process {
     own: ServerId,
     peers: BTreeMap<StreamId, PeerLink>,
     clients: BTreeMap<StreamId, Conversation>,
+    shared: BTreeMap<StreamId, SharedLink>,
     by_client: BTreeMap<ClientId, StreamId>,
     pub(crate) ledger: Ledger,
     places: Places<StreamId>,
@@ -184,6 +188,7 @@ impl Process {
             own,
             peers: BTreeMap::new(),
             clients: BTreeMap::new(),
+            shared: BTreeMap::new(),
             by_client: BTreeMap::new(),
             ledger: Ledger::default(),
             places: Places::new(0, u64::MAX),
@@ -306,7 +311,7 @@ impl Process {
             PendingInput::Accepted(stream, Port::Peer) => {
                 self.peers.insert(stream, PeerLink::new(None, now));
             }
-            PendingInput::Accepted(stream, Port::Client) => self.admit_client(stream),
+            PendingInput::Accepted(stream, Port::Client) => self.admit_client(stream, None),
             PendingInput::Connected(target, stream) => self.connected(now, &target, stream),
             PendingInput::DialFailed(target) => self.handle_dial_failure(now, &target),
             PendingInput::Bytes(stream, bytes) if self.peers.contains_key(&stream) => {
@@ -314,6 +319,9 @@ impl Process {
                     link.arrived(&bytes);
                 }
                 self.is_ready(stream);
+            }
+            PendingInput::Bytes(stream, bytes) if self.shared.contains_key(&stream) => {
+                self.read_channels(now, stream, &bytes)
             }
             PendingInput::Bytes(stream, bytes) => {
                 if let Some(client) = self.clients.get_mut(&stream) {
@@ -324,7 +332,10 @@ impl Process {
                 self.clients.get_mut(&stream).into_iter().for_each(Conversation::end_input);
             }
             PendingInput::Closed(stream) => self.closed(stream),
-            PendingInput::Reset(stream) => self.forget_client(stream),
+            PendingInput::Reset(stream) => {
+                self.close_shared(stream, Signal::Reset);
+                self.forget_client(stream)
+            }
             PendingInput::Writable(stream) => {
                 if let Some(link) = self.peers.get_mut(&stream) {
                     link.waits_writable = false;
@@ -356,7 +367,7 @@ impl Process {
         Ok(())
     }
 
-    fn admit_client(&mut self, stream: StreamId) {
+    fn admit_client(&mut self, stream: StreamId, channel: Option<Channel>) {
         let slot = self.slots.iter().position(|used| !used).unwrap_or_else(|| {
             self.slots.push(false);
             self.slots.len() - 1
@@ -368,7 +379,7 @@ impl Process {
         let info = ClientInfo { id: self.generation.into(), address, local_address: address };
         self.fill_places();
         let place = self.places.admit(stream, Source::default(), |it| self.clients[&it].occupant());
-        let mut conversation = Conversation::new(client);
+        let mut conversation = Conversation::new(client, channel);
         conversation.set_in_reserve(place != Place::Ordinary);
         self.clients.insert(stream, conversation);
         self.by_client.insert(client, stream);
@@ -388,6 +399,7 @@ impl Process {
 
     /// Handles a close by the other side. Data received before it is read first.
     fn closed(&mut self, stream: StreamId) {
+        self.close_shared(stream, Signal::Close);
         if let Some(link) = self.peers.get_mut(&stream) {
             link.is_ended = true;
             self.is_ready(stream);
@@ -400,7 +412,9 @@ impl Process {
     fn forget_client(&mut self, stream: StreamId) {
         if let Some(mut client) = self.clients.remove(&stream) {
             client.cut_off(&mut self.ledger);
-            self.outputs.extend(client.is_half_closed.then_some(Output::Close(stream)));
+            if client.is_half_closed || client.channel.is_some() {
+                self.close_stream(stream, client.channel);
+            }
             self.by_client.remove(&client.id);
             self.places.leave(stream);
             self.gone.push(client.id);
@@ -413,9 +427,11 @@ impl Process {
     }
 
     fn cut_off(&mut self, stream: StreamId) {
-        self.clients.get_mut(&stream).expect("it has an account").cut_off(&mut self.ledger);
+        let client = self.clients.get_mut(&stream).expect("it has an account");
+        client.cut_off(&mut self.ledger);
+        let channel = client.channel;
         self.fault_counts.push(("client-cut-off", 1));
-        self.outputs.push(Output::Close(stream));
+        self.close_stream(stream, channel);
     }
 
     fn enforce_budget(&mut self) {
@@ -555,13 +571,20 @@ impl Process {
         }
     }
 
+    /// The same for each shared connection.
+    pub(crate) fn set_shared_space(&mut self, free_bytes: impl Fn(StreamId) -> usize) {
+        self.shared.iter_mut().for_each(|(stream, link)| link.send_space = free_bytes(*stream));
+    }
+
     pub(crate) fn client_streams(&self) -> Vec<StreamId> {
-        self.clients.keys().copied().collect()
+        self.clients.keys().chain(self.shared.keys()).copied().collect()
     }
 
     /// The connections that are waiting to become writable.
     pub(crate) fn waits_writable(&self) -> Vec<StreamId> {
-        self.peers.iter().filter(|(_, link)| link.waits_writable).map(|(id, _)| *id).collect()
+        let peers = self.peers.iter().filter(|(_, link)| link.waits_writable).map(|(id, _)| *id);
+        let shared = self.shared.iter().filter(|(_, link)| link.acceptor.channels.has_output());
+        peers.chain(shared.map(|(id, _)| *id)).collect()
     }
 
     /// Whether it was asked to stop and is either ready to exit or past its deadline.

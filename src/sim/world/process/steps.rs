@@ -63,9 +63,14 @@ impl Steps for Process {
                 let client = client.id;
                 self.handle(Input::Throttled { client });
             } else if client.wants_read() {
-                let flow = client.read(&mut self.ledger, &mut self.requests, &self.host, allowance);
-                self.fault_counts
-                    .extend((flow != Flow::Open).then_some(("nonsense-from-client", 1)));
+                let is_open = !client.is_finishing;
+                match client.read(&mut self.ledger, &mut self.requests, &self.host, allowance) {
+                    Flow::Shared if is_open => self.share(id),
+                    Flow::Open | Flow::Shared => {}
+                    Flow::Ended | Flow::Violated => {
+                        self.fault_counts.push(("nonsense-from-client", 1))
+                    }
+                }
                 self.enforce_budget();
                 self.is_busy = true;
             }
@@ -177,9 +182,14 @@ impl Steps for Process {
 
     fn flush_clients(&mut self) {
         let Process { clients, outputs, left, ledger, .. } = self;
+        let mut channels = Vec::new();
         for (stream, client) in clients {
             if *left == 0 {
                 return;
+            }
+            if client.channel.is_some() {
+                channels.push(*stream);
+                continue;
             }
             if client.account.output.pending_bytes() > 0 && !client.is_stuck {
                 *left -= 1;
@@ -190,6 +200,8 @@ impl Steps for Process {
                 outputs.push(Output::Close(*stream));
             }
         }
+        channels.into_iter().for_each(|stream| self.flush_channel(stream));
+        self.flush_shared();
     }
 }
 

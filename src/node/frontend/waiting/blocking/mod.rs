@@ -143,7 +143,7 @@ impl Waiters {
     pub(crate) fn may_chain(
         &self,
         id: ClientId,
-        (command, args): CommandArgs<'_>,
+        ((command, args), is_numbered): (CommandArgs<'_>, bool),
         own: ServerId,
     ) -> bool {
         let pops = |kind| kind != Some(Kind::Stream);
@@ -152,7 +152,7 @@ impl Waiters {
             !self.is_contended(&(waiter.origin.scope.database, key.to_vec()), command.kind, own)
         };
         pops(waiter.wanted.kind)
-            && waiter.mark.is_none()
+            && waiter.mark.is_some() == is_numbered
             && !waiter.is_cancelled()
             && pops(command.kind)
             && with_wait(command, args, |wait| wait.only_misses && wait.keys.iter().all(is_free))
