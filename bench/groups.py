@@ -32,6 +32,13 @@ from queues import (
     time_and_cpu_of_move,
 )
 from ratios import RATE, Row
+from recommended import (
+    LOADS,
+    RaftkvRecommended,
+    ValkeyConfirmedWithPassword,
+    ValkeyWithPassword,
+    busiest_cpu,
+)
 from relay import ROUND_TRIP_MS, RaftkvDistant
 from servers import Etcd, Raftkv, Server, Valkey, ValkeyReplicated
 
@@ -240,6 +247,35 @@ def headline(run: Run) -> Iterator[Row]:
         yield row
         if cpu.target:
             yield cpu
+
+
+def recommended(run: Run) -> Iterator[Row]:
+    """Compare the clients of the proxy with those of Valkey, and with direct clients of the same leader."""
+    if not (rows := [row for row in LOADS if run.options.only in row[0]]):
+        return
+    keys, seconds = run.options.keys, run.options.seconds
+    cluster = run.start(RaftkvRecommended, keys)
+    peers = [(Valkey, ValkeyWithPassword), (ValkeyReplicated, ValkeyConfirmedWithPassword)]
+    routes: dict[str, tuple[Server, str]] = {
+        cluster.name: (cluster, cluster.proxy),
+        **{kind.name: (run.start(kind, keys), "") for plain, kind in peers if plain in run.kinds},
+        "raftkv, direct": (cluster, ""),
+    }
+
+    def sample(cpu: Row, label: str, flags: str, percentile: str) -> float:
+        server, via = routes[label]
+        if isinstance(server, ValkeyConfirmedWithPassword) and "-w get" not in flags:
+            flags += " --waitaof 1"
+        load = partial(loads.report, server, flags, keys, seconds, via or server.leader())
+        report, used = busiest_cpu(server, load)
+        cpu.samples[label].append(used / report["requests"])
+        return loads.figure(report, percentile)
+
+    for name, flags, percentile, target, cpu_target in rows:
+        cpu = Row(f"{name}, busiest node's CPU", "µs", {label: [] for label in routes}, Valkey.name, cpu_target)
+        cases: Cases = {it: (routes[it][0], partial(sample, cpu, it, flags, percentile)) for it in routes}
+        yield run.compare(name, cases, Valkey.name, target, "ms" if percentile else RATE)
+        yield cpu
 
 
 def equals(run: Run) -> Iterator[Row]:
@@ -666,8 +702,8 @@ def limited(run: Run) -> Iterator[Row]:
 
 
 GROUPS = (
-    queues, equals, headline, followers, http, tls, script, distant, zones, faults, proxy, collections, commands, copies,
-    memory, large, checks, limited,
+    recommended, queues, equals, headline, followers, http, tls, script, distant, zones, faults, proxy, collections,
+    commands, copies, memory, large, checks, limited,
 )
 ALL = {group.__name__: group for group in GROUPS}
 

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import measures
 from servers import Failed, Raftkv, RaftkvHttp, RaftkvTls, Server, ask
@@ -54,18 +55,28 @@ def expect(server: Server, command: str, expected: int) -> None:
         raise Failed(f"{command} returned {actual}, expected {expected}")
 
 
-def resp(server: Server, flags: str, keys: int, seconds: int, percentile: str = "", follower: bool = False) -> float:
-    """Run rkv-bench; return thousands of requests per second, or a latency percentile in ms."""
+def report(server: Server, flags: str, keys: int, seconds: int, endpoints: str) -> dict[str, Any]:
+    """Run rkv-bench, and return its report."""
     # A warm-up hides part of each snapshot cycle, so only TLS gets one, to exclude its handshakes.
     options = f"{flags} --keys {keys} --warm-up {int(isinstance(server, RaftkvTls))}".split()
     if "--value-bytes" not in options:
         options += ["--value-bytes", str(len(VALUE))]
-    leader = server.leader()
-    endpoints = ",".join(one for one in server.endpoints if one != leader) if follower else leader
-    result = measures.bench(server.tools, server, options, seconds, endpoints, TIMEOUT_SECONDS)
+    result: dict[str, Any] = measures.bench(server.tools, server, options, seconds, endpoints, TIMEOUT_SECONDS)
     if result["errors"] or not result["requests"]:
         raise Failed(f"{result['requests']} requests, errors: {result['errors']}")
+    return result
+
+
+def figure(result: dict[str, Any], percentile: str) -> float:
+    """A report's thousands of requests per second, or a latency percentile in ms."""
     return float(result["latency_ms"][percentile] if percentile else result["requests_per_second"] / 1000)
+
+
+def resp(server: Server, flags: str, keys: int, seconds: int, percentile: str = "", follower: bool = False) -> float:
+    """Run rkv-bench on the leader or on both followers, and return its figure."""
+    leader = server.leader()
+    endpoints = ",".join(one for one in server.endpoints if one != leader) if follower else leader
+    return figure(report(server, flags, keys, seconds, endpoints), percentile)
 
 
 def fill(server: Server, keys: int) -> None:

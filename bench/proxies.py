@@ -24,7 +24,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
 from threading import Event
-from typing import Any
 
 import loads
 import measures
@@ -133,18 +132,9 @@ def node_of_new_connection(server: RaftkvProxied | RaftkvZoned) -> int:
     return int(info(server.proxy, "raft")["raft_node_id"]) - 1
 
 
-def run_load(server: Raftkv, address: str, flags: str, keys: int, seconds: int) -> dict[str, Any]:
-    """Run rkv-bench, and return its report."""
-    options = f"{flags} --keys {keys} --warm-up 0 --value-bytes {len(loads.VALUE)}".split()
-    result: dict[str, Any] = measures.bench(server.tools, server, options, seconds, address)
-    if result["errors"] or not result["requests"]:
-        raise Failed(f"{result['requests']} requests, errors: {result['errors']}")
-    return result
-
-
 def rate_and_median(server: RaftkvBalanced, route: str, flags: str, keys: int, seconds: int) -> tuple[float, float]:
     """Return thousands of requests per second, and the median latency in ms."""
-    result = run_load(server, server.address(route), flags, keys, seconds)
+    result = loads.report(server, flags, keys, seconds, server.address(route))
     return result["requests_per_second"] / 1000, result["latency_ms"]["p50"]
 
 
@@ -153,7 +143,7 @@ def cpu_per_command(server: RaftkvProxied, is_proxied: bool, flags: str, keys: i
     address = server.proxy if is_proxied else server.leader()
     pid = server.processes[-1 if is_proxied else server.endpoints.index(address)].pid
     before = loads.cpu_seconds(pid)
-    requests: int = run_load(server, address, flags, keys, seconds)["requests"]
+    requests: int = loads.report(server, flags, keys, seconds, address)["requests"]
     return 1e6 * (loads.cpu_seconds(pid) - before) / requests
 
 

@@ -16,6 +16,8 @@ START_SECONDS = 20
 # As many keys as a server may have to load before it answers again.
 LOAD_SECONDS = 120
 STOP_SECONDS = 30
+# The password of each endpoint that has one.
+PASSWORDS: dict[str, str] = {}
 
 
 def free_ports(count):
@@ -35,6 +37,9 @@ def ask(endpoint, *words, timeout=2):
         encoded += b"$%d\r\n%s\r\n" % (len(word), word.encode())
     try:
         with socket.create_connection((host, int(port)), timeout=timeout) as connection:
+            if endpoint in PASSWORDS:
+                connection.sendall(f"AUTH {PASSWORDS[endpoint]}\r\n".encode())
+                connection.recv(1 << 16)
             connection.sendall(encoded)
             reply = connection.recv(1 << 16)
             if reply.startswith(b"$"):

@@ -74,7 +74,7 @@ echo 'src:*/out/l*.c' >"$training/lua-files"
 build "$instrument" "-fprofile-generate -fprofile-list=$training/lua-files"
 install -t "$training" "$built/raftkvd"
 LLVM_PROFILE_FILE=$training/profiles/%m.profraw bench/run --quick --jobs 10000 --servers raftkv \
-  --groups queues,headline,followers,http,script,collections \
+  --groups recommended,queues,headline,followers,http,script,collections \
   --tools "$training" --out "$training/results"
 "$llvm/llvm-profdata" merge --text -o - "$training/profiles" | own_symbols >"$training/symbols" ||
   fail "the training run wrote no profile of raftkvd to $training/profiles"
