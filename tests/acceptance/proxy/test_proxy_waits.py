@@ -20,11 +20,22 @@ def cluster(new_cluster):
 def on_a_follower(cluster, proxy):
     """A client of the proxy, its node, and the leader, which is another node."""
     client = proxy.connect()
-    node = node_of(cluster, client)
-    leader = next(it for it in cluster.nodes if it is not node)
-    leader.lead()
-    assert node_of(cluster, client) is node
+    leader = cluster.leader_first()[0]
+    # The proxy moves the client if a probe finds its node without a leader during the transfer.
+    while (node := node_of(cluster, client)) is leader:
+        leader = next(it for it in cluster.nodes if it is not node)
+        leader.lead()
     return client, node, leader
+
+
+def on_one_node(cluster, proxy, count):
+    """A node and so many of its clients. On a busy machine, the proxy's nearest node varies."""
+    clients = {node: [] for node in cluster.nodes}
+    while True:
+        node = node_of(cluster, client := proxy.connect())
+        clients[node].append(client)
+        if len(clients[node]) == count:
+            return node, clients[node]
 
 
 @pytest.mark.parametrize(
@@ -56,8 +67,7 @@ def test_xread_from_now_on_misses_nothing_beside_a_stream_that_has_entries(clust
 
 def test_lock_waiters_that_ask_again_keep_their_order_when_their_node_is_killed(cluster):
     proxy = Proxy(cluster).start()
-    clients = [proxy.connect() for _ in range(3)]
-    (node,) = {node_of(cluster, it) for it in clients}
+    node, clients = on_one_node(cluster, proxy, 3)
     other = next(it for it in cluster.nodes if it is not node)
     other.call("ACQUIRE", "lock", "holder", 1, "PX", 600_000)
     for number, client in enumerate(clients):
@@ -76,8 +86,7 @@ def test_lock_waiters_that_ask_again_keep_their_order_when_their_node_is_killed(
 def test_redirected_invalidations_name_their_keys_when_the_node_fails(cluster):
     """Redisson reads on one connection, and gets the invalidations on another."""
     proxy = Proxy(cluster).start()
-    reader, receiver = proxy.connect(), proxy.connect()
-    (node,) = {node_of(cluster, it) for it in (reader, receiver)}
+    node, (reader, receiver) = on_one_node(cluster, proxy, 2)
     for client in reader, receiver:
         client.call("HELLO", 3)
     reader.call("CLIENT", "TRACKING", "ON", "REDIRECT", receiver.call("CLIENT", "ID"))
