@@ -81,6 +81,8 @@ pub enum Trait {
     ManagesSessions,
     /// Its operand is a session, which must belong to the user.
     NamesSession,
+    /// Without the option `LEASE`, it needs no permission beyond its key.
+    TakesLease,
     /// It delivers keys and values as messages, so it is in `@read` and not in `@pubsub`.
     WatchesKeys,
     /// It accepts sets and sorted sets too, and is in their categories.
@@ -298,14 +300,23 @@ macro_rules! setters {
 }
 
 impl Spec {
-    /// Whether it needs no permission besides its own and those on the keys in [`Spec::keys`].
+    /// Whether it needs no permission besides its own and those on the keys in [`Spec::keys`], unless it
+    /// [names a lease](Spec::may_name_lease).
     pub fn names_only_keys(&self) -> bool {
         self.targets.is_none()
-            && self.permissions.is_none()
-            && self.databases.is_none()
+            && (self.permissions.is_none() && self.databases.is_none()
+                || self.has(Trait::TakesLease))
             && self.implied.is_none()
             && self.channels.is_none()
             && !crate::logged::carries_others(self.code)
+    }
+
+    /// Whether one of its options could be `LEASE`.
+    #[inline]
+    pub fn may_name_lease(&self, args: Args<'_>) -> bool {
+        self.has(Trait::TakesLease)
+            && args.len() > 3
+            && args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"lease"))
     }
 
     /// Declares a command that has no keys and no help text yet.

@@ -29,6 +29,8 @@ struct Load {
     row: Row,
     rng: Xoshiro256PlusPlus,
     value: Vec<u8>,
+    /// Each client's session, if the commands are numbered.
+    sessions: Vec<String>,
 }
 
 /// Runs a benchmark and returns the number of commands counted.
@@ -38,7 +40,7 @@ struct Load {
 pub fn run(row: &Row) -> Result<usize, StorageError> {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
     let value = (0..row.value_bytes).map(|_| rng.random_range(b'!'..=b'~')).collect();
-    let mut load = Load { row: *row, rng, value };
+    let mut load = Load { row: *row, rng, value, sessions: Vec::new() };
     let mut cluster = Cluster::start(row.nodes)?;
     let clients: Vec<usize> = (0..row.clients).map(|_| cluster.connect()).collect();
     for _ in 0..row.idle {
@@ -48,12 +50,15 @@ pub fn run(row: &Row) -> Result<usize, StorageError> {
     if let Some(pattern) = row.key_pattern {
         require_password(&mut cluster, &clients, pattern)?;
     }
+    if row.has_sessions {
+        load.sessions = open_sessions(&mut cluster, &clients)?;
+    }
     let mut sent = vec![Vec::new(); row.clients];
     let mut answers = vec![Vec::new(); row.clients];
     let steps = STEPS_MIN.max(COMMANDS_MIN.div_ceil(row.batch()));
     for step in 0..WARM_UP_STEPS + steps {
         cluster.is_counting = step >= WARM_UP_STEPS;
-        load.make(&mut sent);
+        load.make(step, &mut sent);
         cluster.call(&clients, &sent, &mut answers)?;
         answers.iter().for_each(|answer| load.check(answer));
     }
@@ -73,6 +78,14 @@ fn require_password(
         assert_eq!(answers[0], b"+OK\r\n", "{command}");
     }
     Ok(())
+}
+
+fn open_sessions(cluster: &mut Cluster, clients: &[usize]) -> Result<Vec<String>, StorageError> {
+    let sent = Vec::from_iter(clients.iter().map(|_| b"PROXY OPEN\r\n".to_vec()));
+    let mut answers = vec![Vec::new(); clients.len()];
+    cluster.call(clients, &sent, &mut answers)?;
+    let id = |answer: &Vec<u8>| String::from_utf8_lossy(&answer[1..]).trim().to_owned();
+    Ok(answers.iter().map(id).collect())
 }
 
 /// The profiler dumps and resets its counts when this function is called.
@@ -113,17 +126,22 @@ impl Load {
     }
 
     /// Generates each client's commands for one step.
-    fn make(&mut self, sent: &mut [Vec<u8>]) {
-        for bytes in sent {
+    fn make(&mut self, step: usize, sent: &mut [Vec<u8>]) {
+        let first = step * self.row.pipeline + 1;
+        for (client, bytes) in sent.iter_mut().enumerate() {
             bytes.clear();
-            for _ in 0..self.row.pipeline {
-                let number = self.rng.random_range(0..self.row.keys);
-                let key = self.key(number);
-                match self.row.command {
-                    Command::Set => encode_command(&[&b"SET"[..], &key, &self.value], bytes),
-                    Command::Get => encode_command(&[&b"GET"[..], &key], bytes),
-                    Command::Incr => encode_command(&[&b"INCR"[..], &key], bytes),
-                }
+            for number in first..first + self.row.pipeline {
+                let key = self.rng.random_range(0..self.row.keys);
+                let key = self.key(key);
+                let command: &[&[u8]] = match self.row.command {
+                    Command::Set => &[b"SET", &key, &self.value],
+                    Command::Get => &[b"GET", &key],
+                    Command::Incr => &[b"INCR", &key],
+                };
+                let mark =
+                    self.sessions.get(client).map(|id| format!("SESSION DO {id} {number} {first}"));
+                let prefix = mark.iter().flat_map(|it| it.split(' ')).map(str::as_bytes);
+                encode_command(&Vec::from_iter(prefix.chain(command.iter().copied())), bytes);
             }
         }
     }
@@ -166,6 +184,7 @@ mod tests {
                 idle: 2,
                 nodes,
                 key_pattern: (nodes == 3).then_some("bench:*"),
+                has_sessions: nodes > 1,
             };
             let commands = run(&row).unwrap();
             assert_eq!(commands % (7 * 3), 0);
@@ -180,6 +199,7 @@ mod tests {
             row: crate::matrix::rows(false)[0],
             rng: Xoshiro256PlusPlus::seed_from_u64(1),
             value: Vec::new(),
+            sessions: Vec::new(),
         };
         load.row.pipeline = 1;
         load.check(b"-ERR\r\n");

@@ -34,6 +34,8 @@ pub struct Row {
     pub nodes: usize,
     /// If the clients log in, the pattern of the keys that they may use.
     pub key_pattern: Option<&'static str>,
+    /// Whether the commands are numbered in a proxy's sessions, as all in a pipeline with writes are.
+    pub has_sessions: bool,
 }
 
 /// The defaults for the parameters that a family does not vary.
@@ -47,6 +49,7 @@ const BASE: Row = Row {
     idle: 0,
     nodes: 3,
     key_pattern: None,
+    has_sessions: false,
 };
 
 impl Row {
@@ -55,7 +58,7 @@ impl Row {
         let Row { family, clients, pipeline, value_bytes, keys, idle, nodes, .. } = self;
         let command = format!("{:?}", self.command).to_lowercase();
         let what = match *family {
-            "batch" | "password" | "pattern" => format!("{clients}x{pipeline}"),
+            "batch" | "password" | "pattern" | "session" => format!("{clients}x{pipeline}"),
             "value" => format!("{value_bytes}"),
             "keys" => format!("{keys}"),
             "idle" => format!("{idle}"),
@@ -83,6 +86,15 @@ pub fn rows(deep: bool) -> Vec<Row> {
         for (family, pattern) in [("password", "*"), ("pattern", "bench:*")] {
             rows.push(Row { family, command, pipeline: 16, key_pattern: Some(pattern), ..BASE });
         }
+        let (key_pattern, has_sessions) = (Some("bench:*"), true);
+        rows.push(Row {
+            family: "session",
+            command,
+            pipeline: 16,
+            key_pattern,
+            has_sessions,
+            ..BASE
+        });
         for value_bytes in [16, 256, 1024, 16_384] {
             rows.push(Row { family: "value", command, value_bytes, ..BASE });
         }

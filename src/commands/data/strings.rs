@@ -19,6 +19,7 @@ pub(crate) const COMMANDS: &[Spec] = &[
         .accepts_any_type(|args| !set::reads_value(args))
         .permissions(set::permissions)
         .databases(set::databases)
+        .marked(Trait::TakesLease)
         .doc(
             "key value [NX | XX | IFEQ old | IFNE old | IFDEQ digest | IFDNE digest | IFREV revision] \
              [GET | REV] [LEASE lease] [EX seconds | PX milliseconds | EXAT unix-time-seconds \

@@ -83,6 +83,16 @@ fn require(is_allowed: bool, reason: &'static str, object: &[u8]) -> Result<(), 
     }
 }
 
+fn named_session(spec: &Spec, args: Args<'_>) -> Option<SessionId> {
+    match Logged::decode(spec.logged(args)) {
+        Logged::InSession { mark, .. } => Some(mark.session),
+        _ if spec.has(Trait::NamesSession) => {
+            Some(SessionId(parse_integer(args.get(2)?)?.try_into().ok()?))
+        }
+        _ => None,
+    }
+}
+
 /// Valkey's rule: the command takes keys, or is in a category for data.
 fn uses_selected_database(spec: &Spec) -> bool {
     let is_exempt = spec.has(Trait::Unrestricted)
@@ -131,9 +141,7 @@ impl Context<'_> {
         spec: &Spec,
         args: Args<'_>,
     ) -> Result<(), Denial> {
-        if let Some(owner) = self.session_owner(spec, args) {
-            require(owner == user.name.as_bytes(), "session", b"")?;
-        }
+        self.check_session(user, spec, args)?;
         let sent = logged::sent(spec.logged(args));
         if sent.code != spec.code {
             let inner = self.table.by_code(sent.code);
@@ -226,17 +234,18 @@ impl Context<'_> {
         !self.store.command_set().has_redis_permissions()
     }
 
-    /// The user whose open session this command uses or closes.
-    fn session_owner(&self, spec: &Spec, args: Args<'_>) -> Option<&[u8]> {
-        let id = match Logged::decode(spec.logged(args)) {
-            Logged::InSession { mark, .. } => mark.session,
-            _ if spec.has(Trait::NamesSession) => {
-                SessionId(parse_integer(args.get(2)?)?.try_into().ok()?)
-            }
-            _ => return None,
-        };
-        let owner = || self.store.internal(SESSION_OWNERS, &id.0.to_le_bytes());
-        self.store.sessions.contains(id).then(|| owner().unwrap_or(DEFAULT.as_bytes()))
+    /// Only its owner may use or close an open session.
+    fn check_session(self, user: &User, spec: &Spec, args: Args<'_>) -> Result<(), Denial> {
+        let Some(id) = named_session(spec, args) else { return Ok(()) };
+        let (name, batch_user) = (user.name.as_bytes(), &self.store.batch_user);
+        let is_stated = batch_user.name() == name;
+        if is_stated && batch_user.session.get() == Some(id) || !self.store.sessions.contains(id) {
+            return Ok(());
+        }
+        let owner = self.store.internal(SESSION_OWNERS, &id.0.to_le_bytes());
+        require(owner.unwrap_or(DEFAULT.as_bytes()) == name, "session", b"")?;
+        batch_user.session.set(is_stated.then_some(id));
+        Ok(())
     }
 
     /// The command whose permission is needed; `None` if every user has it.

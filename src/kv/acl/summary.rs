@@ -62,6 +62,7 @@ impl Summary {
     pub(super) fn allows(&self, spec: &Spec, args: Args<'_>) -> bool {
         let code = usize::from(spec.code);
         self.commands[code / 64] >> (code % 64) & 1 == 1
+            && !spec.may_name_lease(args)
             && spec.keys.of(args).all(|key| self.prefixes.iter().any(|it| key.starts_with(it)))
     }
 }
@@ -99,5 +100,20 @@ mod tests {
             }
         }
         assert!(allowed > 1000, "{allowed}");
+    }
+
+    #[test]
+    fn summary_decides_a_set_unless_that_names_a_lease() {
+        let mut user = User::default();
+        ["~app:*", "+@all"].iter().for_each(|rule| user.apply(rule).unwrap());
+        let set = TABLE.find(b"set").unwrap();
+        let allows =
+            |line: &str| user.summary(&TABLE).allows(set, Owned::new(set, line.split(' ')).args());
+        assert!(allows("set app:1 v") && allows("set app:1 lease NX EX 60"));
+        assert!(
+            !allows("set app:1 v Lease 7")
+                && !allows("set app:1 v NX LEASE 7")
+                && !allows("set other v")
+        );
     }
 }

@@ -1,10 +1,13 @@
 //! The user of the commands that name none, in the batch that is being applied.
 //!
 //! Most batches state the same user as the one before, so its lookup and the check of its login are
-//! kept until the name or the users change. This is a cache, and no part of the replicated state.
+//! kept until the name or the users change. Its right to a session is checked once for a run of that
+//! session's commands. This is a cache, and no part of the replicated state.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
+use raftkv_base::types::SessionId;
 use raftkv_proto::reply::Reply;
 
 use super::user::User;
@@ -17,6 +20,9 @@ pub(crate) struct BatchUser {
     /// Empty for an anonymous client.
     name: Vec<u8>,
     pub(crate) decision: Option<Decision>,
+    /// The session that the user of this name was last found to own. No batch inherits it, because
+    /// the ID of a session that a trial has opened can go to another user.
+    pub(crate) session: Cell<Option<SessionId>>,
 }
 
 impl BatchUser {
@@ -28,8 +34,9 @@ impl BatchUser {
     /// Starts a batch that states this name.
     #[inline]
     pub(crate) fn state(&mut self, name: &[u8]) {
+        self.session.set(None);
         if self.name != name {
-            *self = BatchUser { name: name.to_vec(), decision: None };
+            (self.name, self.decision) = (name.to_vec(), None);
         }
     }
 }

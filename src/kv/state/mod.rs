@@ -6,6 +6,7 @@
 pub(crate) mod admin_calls;
 mod batch_user;
 pub(super) mod buffer;
+mod cached_reply;
 pub mod capture;
 pub(crate) mod collection;
 mod contents;

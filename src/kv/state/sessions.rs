@@ -22,12 +22,10 @@ use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::testing::{Mark, reached, recount};
 use raftkv_base::types::{ClusterTime, CommandSet, RequestSeq, SessionId};
 use raftkv_proto::frame::SessionMark;
-use raftkv_proto::kept_reply::{
-    bound_errors, decode_reply, decode_shared_reply, encode_reply, encode_reply_in_chunks,
-    stable_size, stable_size_of_encoded,
-};
+use raftkv_proto::kept_reply::{encode_reply, encode_reply_in_chunks, stable_size};
 use raftkv_proto::reply::Reply;
 
+use super::cached_reply::{Cached, LargeReply};
 use super::sections::{Captured, Row, fold, take_number};
 use crate::engine::relocation::{Budget, Cursor};
 
@@ -44,38 +42,6 @@ pub(crate) enum Verdict {
     Gap(RequestSeq),
     /// The session does not exist or has expired, so the outcome of earlier attempts is unknown.
     Over,
-}
-
-/// An encoded reply in a session's cache.
-#[derive(Clone, PartialEq, Eq, Debug)]
-enum Cached {
-    /// It is empty in place of a large reply that was not kept.
-    Small(Box<[u8]>),
-    Large(Arc<LargeReply>),
-}
-
-/// A reply whose memory is shared with the command's client, and among the copies of its session.
-#[derive(Eq, Debug)]
-struct LargeReply {
-    chunks: Vec<Bytes>,
-    /// Its [`stable_size`]. A snapshot stores it in the upper half of the reply's length, which is
-    /// zero for every other reply.
-    size: usize,
-}
-
-impl PartialEq for LargeReply {
-    fn eq(&self, other: &LargeReply) -> bool {
-        self.size == other.size && self.chunks.concat() == other.chunks.concat()
-    }
-}
-
-impl Cached {
-    fn decode(&self) -> Option<Reply> {
-        match self {
-            Cached::Small(bytes) => decode_reply(bytes),
-            Cached::Large(reply) => decode_shared_reply(reply.chunks.concat().into()),
-        }
-    }
 }
 
 /// The state of one client session.
@@ -126,6 +92,8 @@ pub struct Sessions {
     /// Decides how replies are counted towards the limits.
     command_set: CommandSet,
     savepoint: Option<Savepoint>,
+    /// An empty buffer in which replies are encoded.
+    encoded: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -294,7 +262,7 @@ impl Sessions {
     pub(crate) fn release(&mut self, id: SessionId, awaited: RequestSeq) {
         self.remember(id);
         let Some(session) = self.table.get_mut(&id) else { return };
-        let (small, large) = Arc::make_mut(session).release(awaited, self.command_set);
+        let (small, large) = Arc::make_mut(session).release(awaited);
         *self.bytes_of(id) -= small;
         self.large_bytes -= large;
     }
@@ -328,7 +296,7 @@ impl Sessions {
             session.used = now;
             order.insert((now, id));
         }
-        let (small, large) = session.release(awaited.min(number), self.command_set);
+        let (small, large) = session.release(awaited.min(number));
         *bytes -= small;
         self.large_bytes -= large;
         if number > session.last.next() {
@@ -365,8 +333,8 @@ impl Sessions {
         let size = if set.has_large_values() { stable_size(reply) } else { reply.ready_bytes() };
         if size > scaled(limits::LARGE_REPLY_BYTES) && id.is_pooled() && set.has_large_values() {
             match has_space && size <= scaled(limits::KEPT_LARGE_REPLY_BYTES) {
-                true => session.push_large(id, encode_reply_in_chunks(reply), size, set),
-                false => session.push(id, Box::default(), set),
+                true => session.push_large(id, encode_reply_in_chunks(reply), size),
+                false => session.push(id, Cached::take(&mut Vec::new(), set)),
             }
         } else if has_space
             && set.has_large_values()
@@ -374,14 +342,14 @@ impl Sessions {
                 ..=scaled(limits::KEPT_LARGE_REPLY_BYTES))
                 .contains(&size)
         {
-            session.push_large(id, encode_reply_in_chunks(reply), size, set);
+            session.push_large(id, encode_reply_in_chunks(reply), size);
         } else if size > cache_bytes(id) {
             // It would evict all others and then itself. Copying it first could stall every node.
             (session.replies, session.bytes, session.large_bytes) = Default::default();
         } else {
-            let mut bytes = Vec::with_capacity(size);
-            encode_reply(reply, &mut bytes);
-            session.push(id, bytes.into(), set);
+            self.encoded.reserve_exact(size);
+            encode_reply(reply, &mut self.encoded);
+            session.push(id, Cached::take(&mut self.encoded, set));
         }
         self.large_bytes = self.large_bytes + session.large_bytes - large_before;
         let (last, after) = (session.last, session.bytes);
@@ -407,8 +375,8 @@ impl Sessions {
             self.bytes -= std::mem::take(&mut session.bytes);
             for reply in std::mem::take(&mut session.replies) {
                 match reply {
-                    Cached::Small(reply) => session.push(*id, reply, set),
-                    large => session.replies.push_back(large),
+                    Cached::Large(_) => session.replies.push_back(reply),
+                    small => session.push(*id, Cached::take(&mut small.small_bytes().into(), set)),
                 }
             }
             self.bytes += session.bytes;
@@ -516,9 +484,9 @@ impl Sessions {
                     0 if last == RequestSeq::ZERO && session.token.is_none() => {
                         session.token = Some(bytes.into())
                     }
-                    0 => session.push(id, bytes.into(), set),
+                    0 => session.push(id, Cached::take(&mut bytes.into(), set)),
                     _ if set.has_large_values() && bytes.is_empty() => {
-                        session.push_large(id, Vec::new(), size, set);
+                        session.push_large(id, Vec::new(), size);
                     }
                     _ => return None,
                 }
@@ -546,8 +514,11 @@ impl Sessions {
             let (mut small, mut large) = (0, 0);
             for reply in &session.replies {
                 match reply {
-                    Cached::Small(reply) => small += cost(reply, self.command_set),
                     Cached::Large(reply) => large += reply.size,
+                    _ => {
+                        let again = Cached::take(&mut reply.small_bytes().into(), self.command_set);
+                        small += again.costs().0;
+                    }
                 }
             }
             recount::same("a session's size", (session.bytes, session.large_bytes), (small, large));
@@ -590,19 +561,17 @@ impl Session {
 
     /// Drops the replies to the commands before `awaited`. Returns the size of the small ones, and
     /// that of the large ones.
-    fn release(&mut self, awaited: RequestSeq, set: CommandSet) -> (usize, usize) {
+    fn release(&mut self, awaited: RequestSeq) -> (usize, usize) {
         let (small, large) = (self.bytes, self.large_bytes);
         while self.first_kept() < awaited && !self.replies.is_empty() {
-            self.drop_oldest(set);
+            self.drop_oldest();
         }
         (small - self.bytes, large - self.large_bytes)
     }
 
-    fn drop_oldest(&mut self, set: CommandSet) {
-        match self.replies.pop_front().expect("the cache is not empty") {
-            Cached::Small(reply) => self.bytes -= cost(&reply, set),
-            Cached::Large(reply) => self.large_bytes -= reply.size,
-        }
+    fn drop_oldest(&mut self) {
+        let (small, large) = self.replies.pop_front().expect("the cache is not empty").costs();
+        (self.bytes, self.large_bytes) = (self.bytes - small, self.large_bytes - large);
     }
 
     /// The number of the first command with a cached reply, or of the next command if none has one.
@@ -610,24 +579,17 @@ impl Session {
         RequestSeq(self.last.0 + 1 - self.replies.len() as u64)
     }
 
-    fn push(&mut self, id: SessionId, reply: Box<[u8]>, set: CommandSet) {
-        // A session must fit into one section of a snapshot. Command set 1 counts every byte.
-        let reply = if set.has_stable_reply_sizes() { bound_errors(reply) } else { reply };
-        self.bytes += cost(&reply, set);
-        self.replies.push_back(Cached::Small(reply));
-        self.evict(id, set);
-    }
-
-    fn push_large(&mut self, id: SessionId, chunks: Vec<Bytes>, size: usize, set: CommandSet) {
-        self.large_bytes += size;
-        self.replies.push_back(Cached::Large(Arc::new(LargeReply { chunks, size })));
-        self.evict(id, set);
+    fn push_large(&mut self, id: SessionId, chunks: Vec<Bytes>, size: usize) {
+        self.push(id, Cached::Large(Arc::new(LargeReply { chunks, size })));
     }
 
     /// Evicts from the front, so that the cache always covers the most recent commands.
-    fn evict(&mut self, id: SessionId, set: CommandSet) {
+    fn push(&mut self, id: SessionId, reply: Cached) {
+        let (small, large) = reply.costs();
+        (self.bytes, self.large_bytes) = (self.bytes + small, self.large_bytes + large);
+        self.replies.push_back(reply);
         while self.bytes > cache_bytes(id) || self.replies.len() > limits::SESSION_REPLIES {
-            self.drop_oldest(set);
+            self.drop_oldest();
         }
     }
 }
@@ -657,7 +619,7 @@ impl Sessions {
 impl Row for Session {
     fn encode(&self, id: u64, out: &mut Vec<u8>) {
         // A token is stored in place of the reply to command 0. Only an unused session has one.
-        let token = self.token.clone().map(Cached::Small);
+        let token = self.token.clone().map(|bytes| Cached::Small { bytes, size: 0 });
         let kept = token.iter().chain(&self.replies);
         let used = self.used.0 | if self.is_dormant { DORMANT } else { 0 };
         for number in [id, used, self.last.0, kept.clone().count() as u64] {
@@ -665,11 +627,11 @@ impl Row for Session {
         }
         for reply in kept {
             match reply {
-                Cached::Small(reply) => {
-                    out.extend_from_slice(&(reply.len() as u64).to_le_bytes());
-                    out.extend_from_slice(reply);
-                }
                 Cached::Large(reply) => out.extend(((reply.size as u64) << 32).to_le_bytes()),
+                small => {
+                    out.extend_from_slice(&(small.small_bytes().len() as u64).to_le_bytes());
+                    out.extend_from_slice(small.small_bytes());
+                }
             }
         }
     }
@@ -704,12 +666,6 @@ fn cache_bytes(id: SessionId) -> usize {
     } else {
         scaled(limits::SESSION_REPLY_BYTES)
     }
-}
-
-fn cost(reply: &[u8], set: CommandSet) -> usize {
-    let bytes =
-        if set.has_stable_reply_sizes() { stable_size_of_encoded(reply) } else { reply.len() };
-    bytes + limits::SESSION_REPLY_COST
 }
 
 #[cfg(test)]

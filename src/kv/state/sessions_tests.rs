@@ -92,7 +92,7 @@ fn reply_that_is_too_long_to_copy_leaves_the_same_state_as_its_eviction() {
                 let mut encoded = Vec::new();
                 encode_reply(&reply, &mut encoded);
                 expected.last = expected.last.next();
-                expected.push(id, encoded.into(), set);
+                expected.push(id, Cached::take(&mut encoded, set));
                 sessions.keep(id, &reply);
                 assert!(*sessions.table[&id] == expected, "{bytes}");
                 assert_eq!(sessions.bytes(), expected.bytes);

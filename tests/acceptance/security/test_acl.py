@@ -299,6 +299,15 @@ def test_session_belongs_to_its_user(follower):
     assert outcome(app, f"SESSION DO {session} 2 2 DEL other") == "NOPERM"
 
 
+def test_run_of_commands_in_one_session_admits_none_in_another(follower):
+    app, other = user(follower, TENANT), user(follower, TENANT, ("second", "password"))
+    own, foreign = app.call("SESSION", "OPEN"), other.call("SESSION", "OPEN")
+    marks = [(own, 1), (own, 2), (foreign, 1), (foreign, 1), (own, 3)]
+    replies = app.pipeline(*(["SESSION", "DO", *mark, 1, "INCR", "app:n"] for mark in marks))
+    assert [getattr(reply, "code", reply) for reply in replies] == [1, 2, "NOPERM", "NOPERM", 3]
+    assert outcome(other, f"SESSION DO {own} 4 1 INCR app:n") == "NOPERM"
+
+
 def test_another_user_cannot_block_the_renewal_of_a_lease(follower):
     app, other = (user(follower, TENANT), user(follower, "+set ~second:*", ("second", "password")))
     lease = app.call("LEASE", "GRANT", 60_000)
