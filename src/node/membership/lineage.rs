@@ -65,6 +65,7 @@ impl Members {
         }
         let text = lineage_text(hello, self.identity.server, own, self.rivals.own);
         if !hello.is_blank {
+            self.rivals.note_refused_hello(now, hello);
             let notice = format!("{CLUSTER_MISMATCH}: refused a server: {text}");
             self.log_mismatch(notices, hello.sender, notice);
         }

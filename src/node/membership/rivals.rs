@@ -152,11 +152,6 @@ impl Rivals {
         own: Identity,
         hello: &Hello,
     ) -> Option<&mut Met> {
-        let key = (hello.lineage, hello.nonce);
-        match hello.receiver {
-            ServerId::ZERO => drop(self.serving.remove(&key)),
-            _ => self.note_serving(now, key),
-        }
         let met = self.meet(now, hello.lineage, hello.introduction.as_ref())?;
         let is_admitted = hello.receiver_incarnation != Incarnation::ZERO;
         met.caller = hello.sender;
@@ -171,6 +166,16 @@ impl Rivals {
                 && [own.server, ServerId::ZERO].contains(&hello.receiver),
         );
         Some(met)
+    }
+
+    /// Records whether the sender's cluster serves. Only a hello that is refused for its lineage shows
+    /// that, because no other answer makes the sender stop naming this node.
+    pub(super) fn note_refused_hello(&mut self, now: Instant, hello: &Hello) {
+        let key = (hello.lineage, hello.nonce);
+        match hello.receiver {
+            ServerId::ZERO => drop(self.serving.remove(&key)),
+            _ => self.note_serving(now, key),
+        }
     }
 
     /// Records that another cluster has refused this node's hello to `peer`, or to an address whose ID

@@ -53,8 +53,9 @@ def test_restore_into_one_member_serves_nothing(new_cluster, members):
         assert restored.call("GET", "lock") is None
 
 
+@pytest.mark.parametrize("first", ["restored node", "empty node"])
 @pytest.mark.parametrize("origin", ["bootstrapped", "restored"])
-def test_minority_of_the_origin_does_not_fence_a_restore(new_cluster, node, origin):
+def test_minority_of_the_origin_does_not_fence_a_restore(new_cluster, node, origin, first):
     cluster = new_cluster(3)
     *restored, forgotten = cluster.nodes
     backup = cluster.root / "backup.rkv"
@@ -70,13 +71,18 @@ def test_minority_of_the_origin_does_not_fence_a_restore(new_cluster, node, orig
     for it in restored:
         shutil.rmtree(it.data)
         it.restore(backup, "--cluster")
+    for it in restored if first == "restored node" else reversed(restored):
         it.start()
+        # The old node dials an empty node without learning that it will belong to another cluster.
+        if first == "empty node" and it is restored[1]:
+            assert_never_serves([forgotten], duration_s=2 * BOOTSTRAP_S)
     for it in restored:
         it.wait_healthy()
     # The old node dials several times meanwhile.
     assert_never_serves([forgotten], duration_s=2 * BOOTSTRAP_S)
     assert [it.call("INCR", "n") for it in restored] == [1, 2]
     assert FENCED not in error_of(forgotten, "RAFT", "HEALTH")
+    assert not [it for it in restored if "runs beside this cluster" in it.log.read_text()]
 
 
 @pytest.mark.parametrize("production_runs", [True, False])
