@@ -194,6 +194,8 @@ def test_contended_lock_after_many_keys_is_shown_before_the_second_pass(page, no
 
 def test_other_strings_with_a_ttl_are_locks_only_on_request(page, node):
     node.call("SET", "session", "secret-token", "EX", 6000)
+    # On a busy machine, that command would appear among the slow ones.
+    node.call("SLOWLOG", "RESET")
     node.call("ACQUIRE", "lock", "owner", 0, "PX", 6_000_000)
     page.goto(node.url)
     list_locks(page)

@@ -365,7 +365,7 @@ def test_every_data_command_is_classified(node):
 def test_memory_is_bounded(new_node, case, form):
     # The defaults of a node with 512 MiB.
     small = {"scripts.max_memory": 64 * MIB, "scripts.max_effects": 64 * MIB, SETTING: 32 * MIB}
-    node = new_node(LIMITED | small)
+    node = new_node(LIMITED | HUGE_REQUESTS | small)
     assert exchange(node, repeat(*DATA[case.data])) == []
     # A client whose replies exceed its buffer may be disconnected.
     with suppress(ConnectionError):
