@@ -138,8 +138,9 @@ install_conda_program() {
 }
 
 install_python_tools() {
-  python3 -c 'import venv, ensurepip' 2>/dev/null || install_packages python3-venv
-  [ -x target/ci-python/bin/pip ] || python3 -m venv target/ci-python
+  # Debian's interpreter is built with profile-guided optimisation, which one from pyenv lacks.
+  install_packages python3-venv
+  [ -x target/ci-python/bin/pip ] || /usr/bin/python3 -m venv target/ci-python
   hash -r
   pip install -q -c .ci/constraints.txt -r tests/acceptance/requirements.txt -r .ci/requirements.txt
 }
