@@ -60,9 +60,13 @@ def under_valgrind(tool: str, runs: dict[str, list[str]]) -> dict[str, str]:
         return {name: Path(directory, name).read_text() for name in runs}
 
 
+def total(profile: str) -> int:
+    """Scripts switch stacks, which confuses callgrind's cost per function, so only the total is right."""
+    return int(re.findall(r"^(?:summary|totals): (\d+)", profile, re.MULTILINE)[0])
+
+
 def instructions(profile: str) -> float:
-    """Scripts switch stacks, which confuses callgrind's cost per function, so this takes its total."""
-    return int(re.findall(r"^(?:summary|totals): (\d+)", profile, re.MULTILINE)[0]) / JOBS
+    return total(profile) / JOBS
 
 
 def counting(role: str) -> list[str]:

@@ -31,6 +31,8 @@ struct Load {
     value: Vec<u8>,
     /// Each client's session, if the commands are numbered.
     sessions: Vec<String>,
+    /// The digest of the script, if the command is one.
+    script: Vec<u8>,
 }
 
 /// Runs a benchmark and returns the number of commands counted.
@@ -40,13 +42,16 @@ struct Load {
 pub fn run(row: &Row) -> Result<usize, StorageError> {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
     let value = (0..row.value_bytes).map(|_| rng.random_range(b'!'..=b'~')).collect();
-    let mut load = Load { row: *row, rng, value, sessions: Vec::new() };
+    let mut load = Load { row: *row, rng, value, sessions: Vec::new(), script: Vec::new() };
     let mut cluster = Cluster::start(row.nodes)?;
     let clients: Vec<usize> = (0..row.clients).map(|_| cluster.connect()).collect();
     for _ in 0..row.idle {
         cluster.connect();
     }
     load.fill(&mut cluster, clients[0])?;
+    if let Some(source) = row.command.script() {
+        load.script = load_script(&mut cluster, clients[0], source)?;
+    }
     if let Some(pattern) = row.key_pattern {
         require_password(&mut cluster, &clients, pattern)?;
     }
@@ -80,6 +85,17 @@ fn require_password(
     Ok(())
 }
 
+fn load_script(
+    cluster: &mut Cluster,
+    client: usize,
+    source: &str,
+) -> Result<Vec<u8>, StorageError> {
+    let (mut sent, mut answers) = (Vec::new(), [Vec::new()]);
+    encode_command(&["SCRIPT", "LOAD", source], &mut sent);
+    cluster.call(&[client], &[sent], &mut answers)?;
+    Ok(answers[0].strip_prefix(b"$40\r\n").expect("the script compiles").trim_ascii().to_vec())
+}
+
 fn open_sessions(cluster: &mut Cluster, clients: &[usize]) -> Result<Vec<String>, StorageError> {
     let sent = Vec::from_iter(clients.iter().map(|_| b"PROXY OPEN\r\n".to_vec()));
     let mut answers = vec![Vec::new(); clients.len()];
@@ -90,8 +106,8 @@ fn open_sessions(cluster: &mut Cluster, clients: &[usize]) -> Result<Vec<String>
 
 /// The profiler dumps and resets its counts when this function is called.
 #[inline(never)]
-pub fn row_ends(row: &Row) {
-    black_box(row);
+pub fn row_ends(name: &str) {
+    black_box(name);
 }
 
 impl Load {
@@ -108,7 +124,7 @@ impl Load {
                 for key in number..next {
                     args.push(self.key(key));
                     args.push(match self.row.command {
-                        Command::Incr => b"0".to_vec(),
+                        Command::Incr | Command::Empty | Command::Limiter => b"0".to_vec(),
                         Command::Set | Command::Get => self.value.clone(),
                     });
                 }
@@ -137,6 +153,8 @@ impl Load {
                     Command::Set => &[b"SET", &key, &self.value],
                     Command::Get => &[b"GET", &key],
                     Command::Incr => &[b"INCR", &key],
+                    Command::Empty => &[b"EVALSHA", &self.script, b"0"],
+                    Command::Limiter => &[b"EVALSHA", &self.script, b"1", &key, b"1000000"],
                 };
                 let mark =
                     self.sessions.get(client).map(|id| format!("SESSION DO {id} {number} {first}"));
@@ -155,10 +173,10 @@ impl Load {
                 one.extend_from_slice(b"\r\n");
                 one.repeat(self.row.pipeline)
             }
-            Command::Incr => {
+            Command::Incr | Command::Empty | Command::Limiter => {
                 let lines = answer.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
                 let counts = lines.filter(|line| line.starts_with(b":")).count();
-                assert_eq!(counts, self.row.pipeline, "each INCR is answered by a number");
+                assert_eq!(counts, self.row.pipeline, "each command is answered by a number");
                 return;
             }
         };
@@ -173,7 +191,9 @@ mod tests {
     /// `run` checks every reply itself. This checks its command count for each cluster size.
     #[test]
     fn run_sends_what_it_counts() {
-        for (command, nodes) in [(Command::Set, 1), (Command::Get, 3), (Command::Incr, 5)] {
+        let cases =
+            [(Command::Set, 1), (Command::Get, 3), (Command::Incr, 5), (Command::Limiter, 3)];
+        for (command, nodes) in cases {
             let row = Row {
                 family: "nodes",
                 command,
@@ -200,6 +220,7 @@ mod tests {
             rng: Xoshiro256PlusPlus::seed_from_u64(1),
             value: Vec::new(),
             sessions: Vec::new(),
+            script: Vec::new(),
         };
         load.row.pipeline = 1;
         load.check(b"-ERR\r\n");

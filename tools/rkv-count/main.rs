@@ -2,8 +2,9 @@
 //!
 //! `matrix` lists the benchmarks. `count` runs one on an in-memory `cluster` of `server`s, each
 //! with the real node, storage and codecs on a fake `disk`. `replay` sends recorded commands
-//! instead. `bench/instructions` runs this program under callgrind; on its own it only prints each
-//! benchmark's command count. Every run takes the same steps on every machine.
+//! instead, and `handlers` runs commands without a node. `bench/instructions` runs this program
+//! under callgrind; on its own it only prints each benchmark's command count. Every run takes the
+//! same steps on every machine.
 
 #[macro_use]
 #[path = "../common/output.rs"]
@@ -12,6 +13,7 @@ mod output;
 mod cluster;
 mod count;
 mod disk;
+mod handlers;
 mod matrix;
 mod replay;
 mod server;
@@ -20,7 +22,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Parser;
-use matrix::Row;
+use raftkv_storage::StorageError;
+
+/// Runs a benchmark and returns the number of commands counted.
+type Run = Box<dyn FnOnce() -> Result<usize, StorageError>>;
 
 /// The command line.
 #[derive(Parser)]
@@ -51,21 +56,26 @@ fn parse_and_run() -> ExitCode {
     if let Some(path) = &arguments.replay {
         return replay_file(path);
     }
-    let only = &arguments.only;
-    let is_wanted = |row: &Row| only.is_empty() || only.contains(&row.name());
-    for row in matrix::rows(arguments.deep).into_iter().filter(is_wanted) {
+    let of_cluster = matrix::rows(arguments.deep)
+        .into_iter()
+        .map(|row| -> (String, Run) { (row.name(), Box::new(move || count::run(&row))) });
+    let of_handler = handlers::ROWS
+        .into_iter()
+        .map(|row| -> (String, Run) { (row.name(), Box::new(move || Ok(row.run()))) });
+    let is_wanted = |name: &String| arguments.only.is_empty() || arguments.only.contains(name);
+    for (name, run) in of_cluster.chain(of_handler).filter(|(name, _)| is_wanted(name)) {
         if arguments.list {
-            println!("{}", row.name());
+            println!("{name}");
             continue;
         }
-        match count::run(&row) {
-            Ok(commands) => println!("{} {commands}", row.name()),
+        match run() {
+            Ok(commands) => println!("{name} {commands}"),
             Err(error) => {
-                eprintln!("rkv-count: {}: {error}", row.name());
+                eprintln!("rkv-count: {name}: {error}");
                 return ExitCode::FAILURE;
             }
         }
-        count::row_ends(&row);
+        count::row_ends(&name);
     }
     ExitCode::SUCCESS
 }

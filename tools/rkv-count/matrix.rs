@@ -11,6 +11,25 @@ pub enum Command {
     Get,
     /// INCR of a random existing counter.
     Incr,
+    /// A script that only returns a number.
+    Empty,
+    /// A rate limiter's script, on a random existing counter.
+    Limiter,
+}
+
+impl Command {
+    /// The source of its script, if it runs one.
+    pub fn script(self) -> Option<&'static str> {
+        match self {
+            Command::Set | Command::Get | Command::Incr => None,
+            Command::Empty => Some("return 1"),
+            Command::Limiter => Some(
+                "local count = redis.call('INCR', KEYS[1]) \
+                 if count == 1 then redis.call('PEXPIRE', KEYS[1], 60000) end \
+                 return count <= tonumber(ARGV[1]) and 1 or 0",
+            ),
+        }
+    }
 }
 
 /// The parameters of one benchmark.
@@ -58,7 +77,9 @@ impl Row {
         let Row { family, clients, pipeline, value_bytes, keys, idle, nodes, .. } = self;
         let command = format!("{:?}", self.command).to_lowercase();
         let what = match *family {
-            "batch" | "password" | "pattern" | "session" => format!("{clients}x{pipeline}"),
+            "batch" | "password" | "pattern" | "session" | "script" => {
+                format!("{clients}x{pipeline}")
+            }
             "value" => format!("{value_bytes}"),
             "keys" => format!("{keys}"),
             "idle" => format!("{idle}"),
@@ -109,6 +130,11 @@ pub fn rows(deep: bool) -> Vec<Row> {
                 // One node is enough: followers do the same work per key.
                 rows.push(Row { family: "keys", command, keys, nodes: 1, ..BASE });
             }
+        }
+    }
+    for command in [Command::Empty, Command::Limiter] {
+        for clients in [1, 50] {
+            rows.push(Row { family: "script", command, clients, nodes: 1, ..BASE });
         }
     }
     rows
