@@ -212,4 +212,6 @@ since! {
     accepts_channels,
     /// A batch can state a user once, for all its commands that name none.
     states_batch_users,
+    /// A stream's trim with `~` lets a few surplus entries stay, and then removes them together.
+    trims_streams_in_batches,
 }

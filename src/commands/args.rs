@@ -33,6 +33,10 @@ pub fn at_least(arg: &[u8], least: i64, error: &'static str) -> Outcome<usize> {
 
 /// Parses a float as Redis does: an infinity must be spelled out, and NaN is invalid.
 pub fn float(arg: &[u8]) -> Option<f64> {
+    // Most scores are integers. The cast rounds to the nearest float, as parsing does.
+    if let Some(integer) = parse_integer(arg) {
+        return Some(integer as f64);
+    }
     let value: f64 = str::from_utf8(arg).ok()?.parse().ok()?;
     (value.is_finite() || value.is_infinite() && !arg.iter().any(u8::is_ascii_digit))
         .then_some(value)

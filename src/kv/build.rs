@@ -26,25 +26,33 @@ mod lua {
         println!("cargo:rerun-if-changed={PATCHES}");
         let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets it"));
         let mut compiler = cc::Build::new();
-        compiler.warnings(false).cargo_metadata(false).define("LUA_USE_POSIX", None);
+        compiler.warnings(false).force_frame_pointer(false);
+        compiler.cargo_metadata(false).define("LUA_USE_POSIX", None);
         // Lua is optimised in every build but an unoptimised one, such as that of a lint.
         compiler.opt_level(if env::var("OPT_LEVEL").as_deref() == Ok("0") { 0 } else { 2 });
         compiler.flag("-include").flag(fs::canonicalize(HEADER).expect("the header exists"));
         // Scripts must compute on arm64 as on x86-64. A fused operation would round `%` differently.
         compiler.flag("-ffp-contract=off").flag("-fsigned-char");
+        // Lua is linked into an executable, so the counters of its pauses need no lookup.
+        compiler.flag("-ftls-model=initial-exec").flag_if_supported("-fno-semantic-interposition");
         // The compiler reads CFLAGS, which `source_directory` changes.
         let flags = env::var_os("CFLAGS").unwrap_or_default();
         let source = source_directory(&out.join("unpatched"));
         // SAFETY: the build script has no other thread.
         unsafe { env::set_var("CFLAGS", flags) };
 
+        // As one unit, Lua's files can inline each other's functions. The macro makes those static.
+        // stdio.h must come before Lua's macro `getline`.
+        let mut all = "#define luaall_c\n#include <stdio.h>\n".to_owned();
         for path in files(&source) {
-            let copy = out.join(path.file_name().expect("a file has a name"));
-            fs::write(&copy, read(&path)).expect("OUT_DIR is writable");
-            if copy.extension().is_some_and(|extension| extension == "c") {
-                compiler.file(copy);
+            let name = path.file_name().expect("a file has a name");
+            fs::write(out.join(name), read(&path)).expect("OUT_DIR is writable");
+            if path.extension().is_some_and(|extension| extension == "c") {
+                all += &format!("#include \"{}\"\n", name.display());
             }
         }
+        fs::write(out.join("all.c"), all).expect("OUT_DIR is writable");
+        compiler.file(out.join("all.c"));
         for patch in files(Path::new(PATCHES)) {
             if patch.extension().is_some_and(|extension| extension == "patch")
                 && let Err(cause) = apply(&read(&patch), &out)

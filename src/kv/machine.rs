@@ -382,6 +382,10 @@ impl StateMachine {
     /// # Panics
     /// If a snapshot is already in progress.
     pub fn begin_snapshot(&mut self, context: SnapshotContext, out: &mut Vec<u8>) -> SnapshotId {
+        debug_assert!(
+            self.unfinished.is_none(),
+            "a paused command may have edited a root in place"
+        );
         let SnapshotContext { cluster, membership_index, membership } = context;
         let (mut id, digest) = self.snapshot_point();
         if is_on(Mutation::SnapshotAheadOfApplied) {

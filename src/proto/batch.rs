@@ -166,17 +166,12 @@ fn next_command<'a>(rest: &mut &'a [u8]) -> Option<(u16, u32, &'a [u8])> {
 }
 
 /// Builds a batch. The batch gets its ID last, when it is first sent or appended.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct BatchBuilder {
+    /// Empty until the header is needed, so that a batch of one command takes one allocation.
     bytes: Vec<u8>,
     count: u32,
     status: Option<BatchStatus>,
-}
-
-impl Default for BatchBuilder {
-    fn default() -> BatchBuilder {
-        BatchBuilder { bytes: vec![0; HEADER_BYTES], count: 0, status: None }
-    }
 }
 
 impl BatchBuilder {
@@ -184,10 +179,21 @@ impl BatchBuilder {
     pub fn of_user(user: &[u8]) -> BatchBuilder {
         let mut builder = BatchBuilder::default();
         if !user.is_empty() {
+            builder.reserve(size_of::<u32>() + user.len());
             builder.bytes[STATUS_AT] = STATES_USER;
             crate::args::push_arg(&mut builder.bytes, user);
         }
         builder
+    }
+
+    /// Makes space for more bytes after the header.
+    #[inline]
+    fn reserve(&mut self, bytes: usize) {
+        if self.bytes.is_empty() {
+            self.bytes = Vec::with_capacity(HEADER_BYTES + bytes);
+            self.bytes.extend_from_slice(&[0; HEADER_BYTES]);
+        }
+        self.bytes.reserve(bytes);
     }
 
     /// The user that it states.
@@ -200,7 +206,7 @@ impl BatchBuilder {
     pub fn push(&mut self, code: u16, args: &Args<'_>) {
         let encoded = args.encoded();
         let length = u32::try_from(encoded.len()).expect("limits::COMMAND_BYTES is below 4 GiB");
-        self.bytes.reserve(COMMAND_HEADER_BYTES + encoded.len());
+        self.reserve(COMMAND_HEADER_BYTES + encoded.len());
         self.bytes.extend_from_slice(&code.to_le_bytes());
         self.bytes.extend_from_slice(&(args.len() as u32).to_le_bytes());
         self.bytes.extend_from_slice(&length.to_le_bytes());
@@ -211,7 +217,7 @@ impl BatchBuilder {
     /// Whether the payload stays within [`limits::BATCH_BYTES`] with this command too.
     pub fn fits(&self, args: &Args<'_>) -> bool {
         let command_bytes = COMMAND_HEADER_BYTES + args.encoded().len();
-        self.bytes.len() + command_bytes <= limits::BATCH_BYTES
+        self.bytes() + command_bytes <= limits::BATCH_BYTES
     }
 
     /// How many commands it has.
@@ -226,11 +232,12 @@ impl BatchBuilder {
 
     /// The payload's length so far.
     pub fn bytes(&self) -> usize {
-        self.bytes.len()
+        self.bytes.len().max(HEADER_BYTES)
     }
 
     /// Returns the payload, with `id` in its header.
-    pub fn finish(self, id: BatchId) -> Bytes {
+    pub fn finish(mut self, id: BatchId) -> Bytes {
+        self.reserve(0);
         let BatchBuilder { mut bytes, count, status } = self;
         let gateway = id.gateway;
         let numbers =
@@ -261,11 +268,12 @@ pub fn commands_of(payload: &[u8]) -> impl Iterator<Item = BatchCommand<'_>> {
         .map(|(code, count, encoded)| BatchCommand { code, args: Args::new(count, encoded) })
 }
 
-/// A batch's ID as it is encoded.
-pub type BatchKey = [u8; STATUS_AT];
+/// A batch's ID as numbers. Its sequence number is first, which decides most comparisons.
+pub type BatchKey = [u64; STATUS_AT / size_of::<u64>()];
 
 pub fn key_of(payload: &[u8]) -> BatchKey {
-    *payload.first_chunk().expect("the payload is a valid batch")
+    let numbers = payload[..STATUS_AT].as_chunks().0;
+    std::array::from_fn(|at| u64::from_le_bytes(numbers[numbers.len() - 1 - at]))
 }
 
 #[cfg(test)]

@@ -79,11 +79,11 @@ pub fn encode_reply_head(reply: &Reply, out: &mut Vec<u8>) -> Bytes {
     bytes.clone()
 }
 
-/// Like [`decode_reply`], but shares the bytes of a long reply.
-pub fn decode_shared_reply(bytes: Bytes) -> Option<Reply> {
+/// Like [`decode_reply`] for `bytes`, which lie within `owner`, but shares the bytes of a long reply.
+pub fn decode_shared_reply(owner: &Bytes, bytes: &[u8]) -> Option<Reply> {
     match bytes.len() > scaled(limits::SESSION_REPLY_BYTES) {
-        true => decode_whole(&bytes, &|string: &[u8]| bytes.slice_ref(string)),
-        false => decode_reply(&bytes),
+        true => decode_whole(bytes, &|string: &[u8]| owner.slice_ref(string)),
+        false => decode_reply(bytes),
     }
 }
 

@@ -1,15 +1,31 @@
 //! Unsigned LEB128 integers.
 
-pub fn push(out: &mut Vec<u8>, mut value: usize) {
+/// The size of the largest integer.
+pub const MOST_BYTES: usize = 10;
+
+#[inline(always)]
+fn encode(mut value: usize, mut put: impl FnMut(u8)) {
     while value >= 0x80 {
-        out.push(value as u8 | 0x80);
+        put(value as u8 | 0x80);
         value >>= 7;
     }
-    out.push(value as u8);
+    put(value as u8);
+}
+
+#[inline]
+pub fn push(out: &mut Vec<u8>, value: usize) {
+    encode(value, |byte| out.push(byte));
+}
+
+/// Writes an integer at the offset `at`, and returns the offset after it.
+#[inline(always)]
+pub fn write(out: &mut [u8], mut at: usize, value: usize) -> usize {
+    encode(value, |byte| (out[at], at) = (byte, at + 1));
+    at
 }
 
 /// Reads an integer that `push` wrote.
-#[inline]
+#[inline(always)]
 pub fn take(bytes: &mut &[u8]) -> Option<usize> {
     let (mut value, mut shift) = (0, 0);
     loop {
@@ -25,7 +41,7 @@ pub fn take(bytes: &mut &[u8]) -> Option<usize> {
 /// Joins byte strings, each prefixed with its length.
 pub fn pack(fields: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
     // Most are short, and would otherwise be moved several times as they grow.
-    let mut packed = Vec::with_capacity(64);
+    let mut packed = Vec::with_capacity(128);
     for field in fields {
         push(&mut packed, field.as_ref().len());
         packed.extend_from_slice(field.as_ref());

@@ -8,7 +8,7 @@
 //! ```text
 //! let mut set = call.open(key, Set)?;                     runs in every slice
 //! let added = call.change_each(&mut set, members, ..)?;   continues where it paused
-//! call.save(&set, "sadd");                                runs once, in the last slice
+//! call.save(&mut set, "sadd");                            runs once, in the last slice
 //! ```
 //!
 //! After a pause, [`Call::open`] returns the collection as the loop left it, and the loop continues
@@ -29,12 +29,13 @@ use raftkv_commands::error::{CommandError, OUT_OF_MEMORY};
 use raftkv_commands::{Kind, Outcome, Spec, Stop, WRONG_TYPE};
 use raftkv_proto::args::{Args, Suffix};
 use raftkv_proto::reply::Reply;
+use smallvec::SmallVec;
 
 use super::{Executor, Output};
 use crate::engine::work::Until;
 use crate::rng::Rng;
-use crate::state::collection::{Batch, Collection, Pair, kind_of};
-use crate::state::store::{RootHeader, Store};
+use crate::state::collection::{Batch, Collection, Pair, Saving, kind_of};
+use crate::state::store::Store;
 
 /// The work that is charged for parsing one argument, which every slice does again.
 const ARG_WORK: u64 = 16;
@@ -43,6 +44,9 @@ const ARG_WORK: u64 = 16;
 const SLICE_RATIO: u64 = 3;
 /// The estimated size of one entry, without its key, in a map that a handler keeps in its job.
 const MAP_ENTRY_BYTES: usize = 96;
+
+/// The arguments after a command's name. Those of a usual command need no allocation.
+pub(crate) type Operands<'a> = SmallVec<&'a [u8], 14>;
 
 /// The job of a paused command; `None` for a command that has not started.
 pub type Resume = Option<Box<Job>>;
@@ -163,14 +167,21 @@ impl<'s> Call<'s> {
     }
 
     /// The arguments after the command's name, for indexing. Fails if their number is wrong.
-    pub(crate) fn operands<'a>(&mut self, args: Args<'a>) -> Outcome<Vec<&'a [u8]>> {
-        if !self.spec.takes(args.len()) {
+    #[inline(always)]
+    pub(crate) fn operands<'a>(&mut self, args: Args<'a>) -> Outcome<Operands<'a>> {
+        let mut operands = Operands::new();
+        self.split_operands(args, &mut operands).map(|()| operands)
+    }
+
+    fn split_operands<'a>(&mut self, args: Args<'a>, operands: &mut Operands<'a>) -> Outcome<()> {
+        let Some((_, rest)) = args.split_first().filter(|_| self.spec.takes(args.len())) else {
             return Err(self.wrong_arity());
-        }
+        };
         self.parsing_work = args.len() as u64 * ARG_WORK;
-        let mut operands = Vec::with_capacity(args.len());
-        operands.extend(args.iter().skip(1));
-        Ok(operands)
+        let mut each = rest.iter();
+        // The range has an exact length, so the vector checks its capacity only once.
+        operands.extend((0..rest.len()).map(|_| each.next().unwrap_or_default()));
+        Ok(())
     }
 
     /// Pauses, and records that the arguments `rest` have not been processed. This is for commands
@@ -229,32 +240,24 @@ impl<'s> Call<'s> {
     /// Opens the collection at `key`, or fails if the key holds another type.
     pub(crate) fn open<'a>(&self, key: &'a [u8], kind: Kind) -> Outcome<Open<'a>> {
         self.require_store()?;
-        let tree = match (self.job.edited.as_deref(), self.store().look_up_root(key)) {
+        let (store, root) = (self.store(), self.store().look_up_root(key));
+        let tree = match (self.job.edited.as_deref(), root) {
             (Some((Some(edited), tree)), _) if edited == key && tree.kind == kind => tree.clone(),
             (_, None) => Collection::new(kind),
-            (_, Some(Some(root))) if kind_of(root) == kind => {
-                self.store().work().add(root.len());
-                Collection::decode(root)
+            (_, Some(Some(root @ (_, bytes)))) if kind_of(bytes) == kind => {
+                store.work().add(bytes.len());
+                Collection::open(root)
             }
             _ => return Err(WRONG_TYPE.into()),
         };
         Ok(Open { key, tree, is_new: false })
     }
 
-    /// The number of entries in the collection at `key`, without copying its root. For a hash it is
-    /// the number of live fields.
+    /// The number of entries in the collection at `key`. For a hash it is the number of live fields.
     pub(crate) fn count_entries(&self, key: &[u8], kind: Kind) -> Outcome<usize> {
-        match self.store().look_up_root(key) {
-            None => Ok(0),
-            Some(Some(root)) if kind_of(root) == kind => {
-                if RootHeader::expiring(root).next.is_none() {
-                    return Ok(Collection::count_of(root));
-                }
-                let hash = Collection::decode(root);
-                Ok(hash.stored_fields() - hash.expired_fields(self.store()))
-            }
-            Some(_) => Err(WRONG_TYPE.into()),
-        }
+        let Some(root) = self.store().look_up_root(key) else { return Ok(0) };
+        let tree = root.map(Collection::open).filter(|tree| tree.kind == kind).ok_or(WRONG_TYPE)?;
+        Ok(tree.stored_fields() - tree.expired_fields(self.store()))
     }
 
     /// An empty collection that will replace the value of `key`.
@@ -272,25 +275,23 @@ impl<'s> Call<'s> {
 
     /// Stores a changed collection, or deletes an empty one, and emits the keyspace event
     /// `event` unless that is empty.
-    pub(crate) fn save(&mut self, open: &Open<'_>, event: &str) {
-        self.write_back(open, event, true);
+    pub(crate) fn save(&mut self, open: &mut Open<'_>, event: &str) {
+        let saving = if open.is_new { Saving::Replacement } else { Saving::Change };
+        self.write_back(open, event, saving);
     }
 
     /// [`Call::save`] for a change of a stream that, as in Redis, does not abort a `WATCH`.
-    pub(crate) fn save_unwatched(&mut self, stream: &Open<'_>, event: &str) {
-        self.write_back(stream, event, false);
+    pub(crate) fn save_unwatched(&mut self, stream: &mut Open<'_>, event: &str) {
+        self.write_back(stream, event, Saving::UnwatchedChange);
     }
 
-    fn write_back(&mut self, open: &Open<'_>, event: &str, is_watched: bool) {
+    fn write_back(&mut self, open: &mut Open<'_>, event: &str, saving: Saving) {
         let Open { key, tree, is_new } = open;
         if tree.is_changed {
-            let mut root = tree.encode();
-            if !is_watched {
-                self.store().hide_from_watch(key, &mut root);
-            }
-            self.store_mut().set_root(key, &root, is_new.then_some(None));
+            let store = self.store_mut();
+            tree.save(store, key, saving);
             if !event.is_empty() {
-                self.store_mut().log_event(key, tree.kind.event_class(), event);
+                store.log_event(key, tree.kind.event_class(), event);
             }
         }
         if tree.count() == 0 && (tree.is_changed || *is_new) {
@@ -339,8 +340,8 @@ impl<'s> Call<'s> {
                 && self.store().work().is_over(least)
                 && !(self.job.left.is_empty() && self.job.batch.is_empty())
             {
-                self.job.edited =
-                    Some(Box::new(((!open.is_new).then(|| open.key.to_vec()), open.tree.clone())));
+                let key = (!open.is_new).then(|| open.key.to_vec());
+                self.job.edited = Some(Box::new((key, open.tree.detach(self.store()))));
                 return Err(Stop::Pause);
             }
         }

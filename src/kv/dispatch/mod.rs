@@ -36,6 +36,8 @@ pub use executor::{Executor, ReadContext, prefetch_keys};
 pub(crate) use handler::{Handler, Handlers, Need, Run};
 pub use local::{ConnectionSettings, LocalCall, RunLocal};
 pub(crate) use local::{do_nothing, list_subcommands};
+#[cfg(feature = "lua")]
+pub(crate) use output::with_double;
 pub(crate) use output::{Output, format_double};
 pub(crate) use running::with_tasks;
 pub use running::{Maintenance, Task, during};

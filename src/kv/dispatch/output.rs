@@ -3,6 +3,8 @@
 //! An [`Output`] encodes each item into one buffer as it is added, in the client's protocol. That
 //! avoids an allocation for each item, and lets a handler check the size of its reply as it grows.
 
+use core::fmt::NumBuffer;
+
 use raftkv_base::limits;
 use raftkv_commands::Outcome;
 use raftkv_proto::reply::{Protocol, Reply, push_bulk, push_count};
@@ -63,10 +65,10 @@ impl Output {
 
     /// A float in the client's protocol.
     pub(crate) fn double(&self, value: f64) -> Reply {
-        match self.is_resp3 {
-            true => Reply::Encoded(format!(",{}\r\n", format_double(value)).into()),
-            false => Reply::Bulk(format_double(value).into()),
-        }
+        with_double(value, |text| match self.is_resp3 {
+            true => Reply::Encoded([",", text, "\r\n"].concat().into()),
+            false => Reply::bulk(text.as_bytes()),
+        })
     }
 
     /// Whether a command that removes what it returns should stop.
@@ -125,9 +127,21 @@ impl Output {
 /// Formats a float as Redis does: with the fewest digits that parse back to the same value, and
 /// with an exponent only for very large or small values.
 pub(crate) fn format_double(value: f64) -> String {
-    if value.fract() == 0.0 && value.abs() <= (i64::MAX / 2) as f64 {
-        return (value as i64).to_string();
+    with_double(value, str::to_owned)
+}
+
+/// Passes the text of [`format_double`] to `read`. An integer needs no allocation.
+#[inline]
+pub(crate) fn with_double<T>(value: f64, read: impl FnOnce(&str) -> T) -> T {
+    match value as i64 {
+        integer if integer as f64 == value && value.abs() <= (i64::MAX / 2) as f64 => {
+            read(integer.format_into(&mut NumBuffer::new()))
+        }
+        _ => read(&format_other_double(value)),
     }
+}
+
+fn format_other_double(value: f64) -> String {
     let scientific = format!("{value:e}");
     let Some((mantissa, exponent)) = scientific.split_once('e') else {
         return scientific.to_lowercase();

@@ -39,11 +39,13 @@ const EMPTY: Bucket =
 pub(crate) struct Index {
     segments: Vec<Box<[Bucket; SEGMENT_BUCKETS]>>,
     buckets: usize,
+    /// The bits of a hash that select a bucket: `buckets` rounded up to a power of two, less one.
+    mask: usize,
 }
 
 impl Index {
     /// The indexed record with this hash that satisfies `is_match`, if any.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn find(&self, hash: u64, is_match: impl Fn(Handle) -> bool) -> Option<Handle> {
         if self.buckets == 0 {
             return None;
@@ -60,7 +62,7 @@ impl Index {
     }
 
     /// A record that probably has this hash.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn guess(&self, hash: u64) -> Option<Handle> {
         self.find(hash, |_| true)
     }
@@ -119,7 +121,7 @@ impl Index {
             self.segments.push(segment.try_into().expect("the vector has a segment's length"));
         }
         let added = self.buckets;
-        self.buckets += 1;
+        self.set_buckets(added + 1);
         if added == 0 {
             return;
         }
@@ -138,7 +140,7 @@ impl Index {
 
     /// Removes the last bucket and merges its entries back, dropping those that do not fit.
     fn shrink(&mut self) {
-        self.buckets -= 1;
+        self.set_buckets(self.buckets - 1);
         let removed = self.buckets;
         let last = std::mem::replace(self.bucket_mut(removed), EMPTY);
         let joined = removed - (1 << removed.ilog2());
@@ -150,10 +152,13 @@ impl Index {
         }
     }
 
+    fn set_buckets(&mut self, buckets: usize) {
+        (self.buckets, self.mask) = (buckets, buckets.next_power_of_two() - 1);
+    }
+
     fn bucket_of(&self, hash: u64) -> usize {
-        let wide = self.buckets.next_power_of_two() - 1;
-        let position = hash as usize & wide;
-        if position < self.buckets { position } else { position & (wide >> 1) }
+        let position = hash as usize & self.mask;
+        if position < self.buckets { position } else { position & (self.mask >> 1) }
     }
 
     fn bucket(&self, position: usize) -> &Bucket {
@@ -215,26 +220,10 @@ fn tag(hash: u64) -> u16 {
     (hash >> TAG_SHIFT) as u16
 }
 
-/// Hashes a key, eight bytes per step. All bits are usable for bucket selection. No replicated
-/// state depends on this hash.
-#[inline]
+/// No replicated state depends on this hash.
+#[inline(always)]
 pub(crate) fn hash(key: &[u8]) -> u64 {
-    const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
-    let step = |hash: u64, word: u64| {
-        let mixed = (hash ^ word).wrapping_mul(MULTIPLIER);
-        mixed ^ (mixed >> 32)
-    };
-    let mut hash = key.len() as u64;
-    let mut rest = key;
-    while let Some((word, tail)) = rest.split_first_chunk() {
-        hash = step(hash, u64::from_le_bytes(*word));
-        rest = tail;
-    }
-    let mut last = 0;
-    for byte in rest {
-        last = last << 8 | u64::from(*byte);
-    }
-    step(step(hash, last), 0)
+    xxhash_rust::xxh3::xxh3_64(key)
 }
 
 const _: () = assert!(size_of::<Bucket>() == 64);

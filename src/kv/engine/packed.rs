@@ -62,16 +62,25 @@ pub(crate) fn overwrite(bytes: &mut [u8], record: &RecordRef<'_>) {
 /// false, having done nothing, if the record's length would change.
 pub(crate) fn patch(bytes: &mut [u8], offset: usize, patch: &[u8], revision: Revision) -> bool {
     let header = read_header(bytes);
-    let is_wide = |revision: Revision| revision.0 > u32::MAX.into();
-    if offset + patch.len() > header.value_bytes || is_wide(revision) != is_wide(header.revision) {
-        return false;
+    let is_done = offset + patch.len() <= header.value_bytes && set_revision(bytes, revision);
+    if is_done {
+        bytes[header.bytes + header.key_bytes + offset..][..patch.len()].copy_from_slice(patch);
     }
-    let revision_end = header.bytes - if header.deadline == NEVER { 0 } else { 8 };
-    match is_wide(revision) {
-        true => LittleEndian::write_u64(&mut bytes[revision_end - 8..], revision.0),
-        false => LittleEndian::write_u32(&mut bytes[revision_end - 4..], revision.0 as u32),
+    is_done
+}
+
+/// Like `patch`, for the revision alone.
+#[inline(always)]
+pub(crate) fn set_revision(bytes: &mut [u8], revision: Revision) -> bool {
+    let (start, is_wide) = match bytes[0] {
+        short if short < LONG => (2, false),
+        long => (if long & WIDE_LENGTHS == 0 { 3 } else { 5 }, long & WIDE_REVISION != 0),
+    };
+    match (u32::try_from(revision.0), is_wide) {
+        (Ok(narrow), false) => LittleEndian::write_u32(&mut bytes[start..], narrow),
+        (Err(_), true) => LittleEndian::write_u64(&mut bytes[start..], revision.0),
+        _ => return false,
     }
-    bytes[header.bytes + header.key_bytes + offset..][..patch.len()].copy_from_slice(patch);
     true
 }
 
@@ -86,13 +95,14 @@ pub(crate) fn key(bytes: &[u8]) -> &[u8] {
     &bytes[start..][..length]
 }
 
-/// The record at the beginning of `bytes`.
-#[inline]
-pub(crate) fn read(bytes: &[u8]) -> RecordRef<'_> {
+/// The record at the beginning of `bytes`, and the offset of its value.
+#[inline(always)]
+pub(crate) fn read(bytes: &[u8]) -> (RecordRef<'_>, usize) {
     let Header { bytes: header_bytes, key_bytes, value_bytes, revision, deadline } =
         read_header(bytes);
-    let (key, rest) = bytes[header_bytes..].split_at(key_bytes);
-    RecordRef { key, value: &rest[..value_bytes], revision, deadline }
+    let start = header_bytes + key_bytes;
+    let (key, value) = bytes[header_bytes..start + value_bytes].split_at(key_bytes);
+    (RecordRef { key, value, revision, deadline }, start)
 }
 
 /// Whether the record fits the short header.
@@ -227,7 +237,7 @@ mod tests {
             let record = RecordRef { key: &key, value: &value, revision, deadline };
             let mut bytes = vec![0xaa; length(&record) + 3];
             write(&mut bytes, &record);
-            assert_eq!(read(&bytes), record);
+            assert_eq!(read(&bytes).0, record);
             assert_eq!(super::key(&bytes), key);
             assert_eq!(bytes[length(&record)..], [0xaa; 3]);
         }
@@ -245,7 +255,7 @@ mod tests {
                 let mut bytes = vec![0xaa; length(&old).max(length(&new))];
                 write(&mut bytes, &old);
                 overwrite(&mut bytes, &new);
-                assert_eq!(read(&bytes), new);
+                assert_eq!(read(&bytes).0, new);
             }
         }
     }
@@ -261,7 +271,7 @@ mod tests {
                 write(&mut bytes, &old);
                 let is_done = patch(&mut bytes, 0, &[7], next);
                 assert!(is_done || value.is_empty() || length(&new) != length(&old));
-                assert_eq!(read(&bytes), if is_done { new } else { old });
+                assert_eq!(read(&bytes).0, if is_done { new } else { old });
             }
         }
     }

@@ -14,7 +14,7 @@ use raftkv_base::types::{ClusterTime, Revision};
 use super::index::Index;
 use super::pivots::Pivots;
 use super::record::{Record, RecordRef};
-use super::slab::{Handle, Slab};
+use super::slab::{Handle, Slab, Span};
 use super::tree::Tree;
 use super::{index, pivots};
 
@@ -56,30 +56,56 @@ impl Records {
         self.tree.len()
     }
 
-    /// The handle of `key`. It is valid until any record changes.
-    pub(crate) fn find(&self, key: &[u8]) -> Option<Handle> {
-        self.find_indexed(key).or_else(|| self.tree.get(key, &self.slab))
-    }
-
-    /// Like `find`, for a caller that will read the whole value. Also returns that value, and
-    /// whether the index had the record at its first try. A key of a fixed length is hashed and
-    /// compared without a loop.
-    #[inline]
-    pub(crate) fn find_whole<const N: usize>(
-        &self,
-        key: &[u8; N],
-    ) -> Option<(Handle, &[u8], bool)> {
-        if let Some(handle) = self.index.guess(index::hash(key)) {
-            self.slab.prefetch(handle, usize::MAX);
-            let record = self.slab.record(handle);
+    /// The record of `key`, and the place of its value. If `is_scanned`, the caller will read most
+    /// of the value, so it is prefetched.
+    #[inline(always)]
+    pub(crate) fn find(&self, key: &[u8], is_scanned: bool) -> Option<(RecordRef<'_>, Span)> {
+        let guess = self.index.guess(index::hash(key));
+        if let Some(handle) = guess {
+            if is_scanned {
+                self.slab.prefetch(handle, usize::MAX);
+            }
+            let (record, span) = self.slab.locate(handle);
             if record.key == key {
-                return Some((handle, record.value, true));
+                return Some((record, span.indexed()));
             }
         }
-        self.find(key).map(|handle| (handle, self.at(handle).value, false))
+        self.search(key, guess.is_some()).map(|handle| self.slab.locate(handle))
     }
 
-    /// Like `find`, for a record that is about to change. Adds it to the index if it is missing.
+    /// The rest of `find`, after the index has had no record for the key or a wrong one.
+    #[inline(never)]
+    fn search(&self, key: &[u8], has_collided: bool) -> Option<Handle> {
+        let indexed = has_collided.then(|| self.find_indexed(key)).flatten();
+        indexed.or_else(|| self.tree.get(key, &self.slab))
+    }
+
+    #[inline(always)]
+    pub(crate) fn value(&self, span: Span) -> &[u8] {
+        self.slab.value(span)
+    }
+
+    #[inline(always)]
+    pub(crate) fn value_mut(&mut self, span: Span) -> &mut [u8] {
+        self.slab.value_mut(span)
+    }
+
+    /// Changes only a record's revision, if that is possible in place.
+    #[inline(always)]
+    pub(crate) fn set_revision(&mut self, span: Span, revision: Revision) -> bool {
+        self.slab.set_revision(span.handle, revision)
+    }
+
+    /// Adds a record that is about to change to the index, if it is missing there. Otherwise a key
+    /// that is only edited in place, such as a queue, would stay unindexed once it was evicted.
+    #[inline(always)]
+    pub(crate) fn keep_indexed(&mut self, span: Span) {
+        if !span.is_indexed && self.find_indexed(self.slab.key(span.handle)).is_none() {
+            self.add_to_index(span.handle);
+        }
+    }
+
+    /// The handle of a record that is about to change. Adds it to the index if it is missing.
     pub(crate) fn seek(&mut self, key: &[u8]) -> Option<Handle> {
         self.find_indexed(key).or_else(|| {
             let handle = self.tree.get(key, &self.slab)?;
@@ -129,10 +155,10 @@ impl Records {
 
     /// The record of `key`.
     pub(crate) fn get(&self, key: &[u8]) -> Option<RecordRef<'_>> {
-        self.find(key).map(|handle| self.slab.record(handle))
+        self.find(key, false).map(|(record, _)| record)
     }
 
-    /// The record for a handle that `find` returned.
+    /// The record for a handle, which is valid until the record changes.
     #[inline]
     pub(crate) fn at(&self, handle: Handle) -> RecordRef<'_> {
         self.slab.record(handle)
@@ -200,6 +226,12 @@ impl Records {
     /// Replaces the record at `handle` with one of the same key.
     pub(crate) fn overwrite(&mut self, handle: Handle, record: RecordRef<'_>) {
         let moved = self.slab.overwrite(handle, record);
+        self.move_from(handle, moved);
+    }
+
+    /// Like `overwrite`, for a change that will be undone; see [`Slab::overwrite_for_now`].
+    pub(crate) fn overwrite_for_now(&mut self, handle: Handle, record: RecordRef<'_>) {
+        let moved = self.slab.overwrite_for_now(handle, record);
         self.move_from(handle, moved);
     }
 

@@ -39,6 +39,9 @@ const PAGES: usize = 1 << (31 - SLOT_BITS);
 
 const SPARE_PAGES: usize = 4;
 
+/// See [`Slab::overwrite_for_now`]. It holds a few fields of a hash.
+const TRIAL_SPARE_BYTES: usize = 128;
+
 /// Set in the handle of a separately allocated record.
 const STANDALONE: u32 = 1 << 31;
 
@@ -48,6 +51,18 @@ const NO_SLOT: u16 = u16::MAX;
 /// Identifies a record until it is freed or a change moves it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Handle(pub(crate) u32);
+
+/// The place of a record's value, which gives access to it without decoding the record again. It is
+/// valid until the record is freed or overwritten.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Span {
+    pub(crate) handle: Handle,
+    /// The value's offset in its page, if the record is in a slot.
+    start: u16,
+    /// Whether the hash index has led to the record at its first try.
+    pub(super) is_indexed: bool,
+    pub(crate) bytes: usize,
+}
 
 /// The storage of all records.
 #[derive(Clone, Default, Debug)]
@@ -113,13 +128,17 @@ impl Slab {
 
     /// Stores a record.
     pub(crate) fn put(&mut self, record: RecordRef<'_>) -> Handle {
+        self.put_with_spare(record, 0)
+    }
+
+    fn put_with_spare(&mut self, record: RecordRef<'_>, spare_bytes: usize) -> Handle {
         if self.pages.is_empty() {
             self.base = untagged(record.revision).0.saturating_sub(1 << 31);
         }
         let stored = RecordRef { revision: self.relative(record.revision), ..record };
         let length = packed::length(&stored);
         if length <= SMALL_BYTES
-            && let Some(handle) = self.take_slot(class_of(length))
+            && let Some(handle) = self.take_slot(class_of(SMALL_BYTES.min(length + spare_bytes)))
         {
             let Location::Slot(page, slot) = location_of(handle) else {
                 unreachable!("a slot is in a page");
@@ -152,23 +171,68 @@ impl Slab {
     /// Reads a record.
     #[inline]
     pub(crate) fn record(&self, handle: Handle) -> RecordRef<'_> {
-        match location_of(handle) {
+        self.locate(handle).0
+    }
+
+    /// Reads a record, and the place of its value.
+    #[inline(always)]
+    pub(crate) fn locate(&self, handle: Handle) -> (RecordRef<'_>, Span) {
+        let (record, start) = match location_of(handle) {
             Location::Slot(page, slot) => {
-                let stored = packed::read(self.at_slot(page, slot));
-                RecordRef {
-                    revision: Revision(stored.revision.0.wrapping_add(self.base)),
-                    ..stored
-                }
+                let (stored, offset) = packed::read(self.at_slot(page, slot));
+                let revision = Revision(stored.revision.0.wrapping_add(self.base));
+                let start = slot * usize::from(self.pages[page].slot) + offset;
+                (RecordRef { revision, ..stored }, start as u16)
             }
             Location::Standalone(index) => {
                 let standalone = self.standalone[index].as_ref().expect("the handle is valid");
-                standalone.record.with_key(&standalone.key)
+                (standalone.record.with_key(&standalone.key), 0)
+            }
+        };
+        (record, Span { handle, start, is_indexed: false, bytes: record.value.len() })
+    }
+
+    #[inline(always)]
+    pub(crate) fn value(&self, span: Span) -> &[u8] {
+        match location_of(span.handle) {
+            Location::Slot(page, _) => &self.at_slot(page, 0)[span.start.into()..][..span.bytes],
+            Location::Standalone(index) => {
+                &self.standalone[index].as_ref().expect("the handle is valid").record.value
+            }
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn value_mut(&mut self, span: Span) -> &mut [u8] {
+        match location_of(span.handle) {
+            Location::Slot(page, _) => {
+                let page = self.pages[page].bytes.as_deref_mut();
+                &mut page.expect("a record's page is allocated")[span.start.into()..][..span.bytes]
+            }
+            Location::Standalone(index) => {
+                &mut self.standalone[index].as_mut().expect("the handle is valid").record.value
+            }
+        }
+    }
+
+    /// Returns `false` and changes nothing if the record would change its length.
+    #[inline(always)]
+    pub(crate) fn set_revision(&mut self, handle: Handle, revision: Revision) -> bool {
+        match location_of(handle) {
+            Location::Slot(page, slot) => {
+                let revision = self.relative(revision);
+                packed::set_revision(self.slot_mut(page, slot), revision)
+            }
+            Location::Standalone(index) => {
+                let standalone = self.standalone[index].as_mut().expect("the handle is valid");
+                standalone.record.revision = revision;
+                true
             }
         }
     }
 
     /// Prefetches up to `bytes` from the start of a record.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn prefetch(&self, handle: Handle, bytes: usize) {
         match location_of(handle) {
             Location::Slot(page, slot) => {
@@ -205,6 +269,26 @@ impl Slab {
             Location::Standalone(_) => {}
         }
         Some(self.put(record))
+    }
+
+    /// Like [`overwrite`](Slab::overwrite), but keeps any slot that is large enough, and takes one with
+    /// space to grow. Each move costs a search of the tree, and a trial changes the same few records
+    /// again and again. Its rollback overwrites them, which gives them the right slots again.
+    pub(crate) fn overwrite_for_now(
+        &mut self,
+        handle: Handle,
+        record: RecordRef<'_>,
+    ) -> Option<Handle> {
+        let Location::Slot(page, slot) = location_of(handle) else {
+            return self.overwrite(handle, record);
+        };
+        let stored = RecordRef { revision: self.relative(record.revision), ..record };
+        let bytes = self.slot_mut(page, slot);
+        if packed::length(&stored) > bytes.len() {
+            return Some(self.put_with_spare(record, TRIAL_SPARE_BYTES));
+        }
+        packed::overwrite(bytes, &stored);
+        None
     }
 
     /// Appends to a record's value. May move it, like [`overwrite`](Slab::overwrite).
@@ -446,17 +530,26 @@ impl Slab {
     }
 
     /// A page's bytes from the start of a slot on.
+    #[inline(always)]
     fn at_slot(&self, page: usize, slot: usize) -> &[u8] {
         let Page { bytes, slot: slot_bytes } = &self.pages[page];
         let bytes = bytes.as_deref().expect("a record's page is allocated");
         &bytes[slot * usize::from(*slot_bytes)..]
     }
 
+    #[inline(always)]
     fn slot_mut(&mut self, page: usize, slot: usize) -> &mut [u8] {
         let Page { bytes, slot: slot_bytes } = &mut self.pages[page];
         let bytes = bytes.as_deref_mut().expect("a record's page is allocated");
         let slot_bytes = usize::from(*slot_bytes);
         &mut bytes[slot * slot_bytes..][..slot_bytes]
+    }
+}
+
+impl Span {
+    #[inline(always)]
+    pub(super) fn indexed(self) -> Span {
+        Span { is_indexed: true, ..self }
     }
 }
 
@@ -472,6 +565,7 @@ enum Location {
     Standalone(usize),
 }
 
+#[inline(always)]
 fn location_of(handle: Handle) -> Location {
     let index = (handle.0 & !STANDALONE) as usize;
     match handle.0 & STANDALONE {
@@ -505,6 +599,7 @@ const fn slot_bytes(class: usize) -> usize {
 }
 
 const _: () = assert!(PAGE_BYTES / SHORTEST_BYTES <= 1 << SLOT_BITS);
+const _: () = assert!(PAGE_BYTES <= u16::MAX as usize);
 const _: () = assert!((1 << SLOT_BITS) < NO_SLOT as usize);
 const _: () = assert!(slot_bytes(CLASSES - 1) == SMALL_BYTES);
 const _: () = assert!(size_of::<Page>() == 16);

@@ -1,6 +1,6 @@
-//! The hash of Lua's long strings. Lua's own takes a step for each byte.
+//! The hash with which Lua interns strings. Lua's own takes a step for each byte.
 
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::suspend;
 
@@ -13,14 +13,17 @@ const CHUNK: usize = 8 * 1024;
 /// `text` has this many bytes, which do not change while the fiber is suspended.
 // SAFETY: no other symbol has this name.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn raftkv_hash_long(text: *const u8, bytes: usize) -> u32 {
+unsafe extern "C" fn raftkv_hash(text: *const u8, bytes: usize) -> u32 {
     // SAFETY: the caller guarantees it.
     let text = unsafe { std::slice::from_raw_parts(text, bytes) };
+    (if bytes < CHUNK { xxh3_64(text) } else { hash_with_pauses(text) }) as u32
+}
+
+#[cold]
+fn hash_with_pauses(text: &[u8]) -> u64 {
     let add = |hash, chunk: &[u8]| {
-        if chunk.len() == CHUNK {
-            suspend();
-        }
+        suspend();
         xxh3_64_with_seed(chunk, hash)
     };
-    text.chunks(CHUNK).fold(0, add) as u32
+    text.chunks(CHUNK).fold(0, add)
 }

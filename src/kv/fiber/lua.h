@@ -1,4 +1,4 @@
-/* Pause points for Lua's C code. build.rs includes this in every file, and the files in
+/* Pause points for Lua's C code. build.rs includes this before Lua's files, and the files in
    patches/ insert the macros.
 
    Every loop whose length a script controls offers a pause, at which the host reads the clock. A
@@ -66,15 +66,44 @@ static inline void raftkv_merge_freed(void) {
   if ((char *)(ms) - (char *)__builtin_frame_address(0) > 1024 * 1024) \
     luaL_error((ms)->L, "pattern too complex")
 
-/* Defined in hash.rs. */
-unsigned raftkv_hash_long(const char *text, size_t bytes);
+/* The hash for the table of all strings. Defined in hash.rs. */
+unsigned raftkv_hash(const char *text, size_t bytes);
 
-/* A short string has Lua's own hash, so that `pairs` visits the usual keys in Redis's order. */
-static inline unsigned raftkv_hash(const char *text, size_t bytes) {
-  if (bytes > 64) return raftkv_hash_long(text, bytes);
+/* As a key, a short string has Lua's own hash, so that `pairs` visits the usual keys in Redis's
+   order. A longer one keeps the hash with which it was interned. */
+#define RAFTKV_SHORT_KEY 64
+
+static inline unsigned raftkv_hash_of_key(const char *text, size_t bytes, unsigned interned) {
+  if (bytes > RAFTKV_SHORT_KEY) return interned;
   unsigned hash = bytes;
   while (bytes > 0) hash ^= (hash << 5) + (hash >> 2) + (unsigned char)text[--bytes];
   return hash;
+}
+
+static inline unsigned raftkv_hash_of_interned(const char *text, size_t bytes, unsigned of_key) {
+  return bytes > RAFTKV_SHORT_KEY ? of_key : raftkv_hash(text, bytes);
+}
+
+/* The contents of a value, for native.rs. The size of a boolean is its value, and that of a table
+   is 0 if it can have no keys but those of its array. */
+typedef struct {
+  const char *text;
+  size_t size;
+  double number;
+} raftkv_Value;
+
+/* Writes what "%.14g" would for an integer of up to 14 digits. Returns 0 for
+   any other number. */
+static inline int raftkv_format_integer(char *text, double number) {
+  if (!(number > -1e14 && number < 1e14) || number != (long)number) return 0;
+  if (number == 0 && __builtin_signbit(number)) return 0;
+  unsigned long digits = labs((long)number);
+  if (number < 0) *text++ = '-';
+  for (unsigned long rest = digits; text++, rest /= 10;) {}
+  *text = '\0';
+  do *--text = '0' + digits % 10;
+  while (digits /= 10);
+  return 1;
 }
 
 /* The functions below replace those of the C library, which cannot pause. */
@@ -90,14 +119,23 @@ static inline void raftkv_memcpy(void *to, const char *from, size_t bytes) {
 
 /* An allocator moves a block in one step, unless it is a mapping of its own (MAPPED_BYTES in
    limits/memory.rs). That step remains where the script's memory limit has no space for both. */
-static inline void *raftkv_realloc(void *(*allocate)(void *, void *, size_t, size_t), void *heap,
-                                   void *block, size_t bytes, size_t new_bytes) {
-  int is_long = bytes > 1024 * 1024 && bytes < 32 * 1024 * 1024 && new_bytes > bytes;
-  void *moved = is_long ? allocate(heap, NULL, 0, new_bytes) : NULL;
+typedef void *raftkv_Allocate(void *heap, void *block, size_t bytes, size_t new_bytes);
+
+__attribute__((noinline, unused)) static void *raftkv_move(raftkv_Allocate *allocate, void *heap,
+                                                           void *block, size_t bytes,
+                                                           size_t new_bytes) {
+  void *moved = allocate(heap, NULL, 0, new_bytes);
   if (moved == NULL) return allocate(heap, block, bytes, new_bytes);
   raftkv_memcpy(moved, block, bytes);
   allocate(heap, block, bytes, 0);
   return moved;
+}
+
+static inline void *raftkv_realloc(raftkv_Allocate *allocate, void *heap, void *block, size_t bytes,
+                                   size_t new_bytes) {
+  int is_long = bytes > 1024 * 1024 && bytes < 32 * 1024 * 1024 && new_bytes > bytes;
+  if (is_long) return raftkv_move(allocate, heap, block, bytes, new_bytes);
+  return allocate(heap, block, bytes, new_bytes);
 }
 
 static inline int raftkv_memcmp(const char *a, const char *b, size_t bytes) {

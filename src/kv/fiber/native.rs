@@ -15,8 +15,37 @@ use std::marker::PhantomData;
 use mlua::{Function, Lua, ffi};
 
 unsafe extern "C" {
-    /// A file in `patches/` adds it to Lua.
+    /// The files in `patches/` add these to Lua.
     fn raftkv_reserve(state: *mut ffi::lua_State, values: c_int);
+    fn raftkv_read(state: *mut ffi::lua_State, index: c_int, value: *mut Contents) -> c_int;
+}
+
+/// `raftkv_Value` in lua.h.
+#[repr(C)]
+struct Contents {
+    text: *const u8,
+    size: usize,
+    number: f64,
+}
+
+/// # Safety
+/// The index is valid, and its value stays on the stack for `'a`. Lua never moves a string.
+#[inline(always)]
+unsafe fn read<'a>(state: *mut ffi::lua_State, index: c_int) -> StackValue<'a> {
+    let mut value = Contents { text: std::ptr::null(), size: 0, number: 0.0 };
+    // SAFETY: the caller guarantees it.
+    unsafe {
+        match raftkv_read(state, index, &raw mut value) {
+            ffi::LUA_TSTRING => {
+                StackValue::String(std::slice::from_raw_parts(value.text, value.size))
+            }
+            ffi::LUA_TNUMBER => StackValue::Number(value.number),
+            ffi::LUA_TNIL => StackValue::Nil,
+            ffi::LUA_TBOOLEAN => StackValue::Boolean(value.size != 0),
+            ffi::LUA_TTABLE => StackValue::Table { may_have_fields: value.size != 0 },
+            _ => StackValue::Other,
+        }
+    }
 }
 
 /// The body of a Lua function. It returns every value that it leaves on the stack.
@@ -35,39 +64,28 @@ pub(crate) struct Arguments<'a> {
     call: PhantomData<&'a ()>,
 }
 
-pub(crate) enum Argument<'a> {
+pub(crate) enum StackValue<'a> {
     Nil,
+    Boolean(bool),
     Number(f64),
     String(&'a [u8]),
+    Table { may_have_fields: bool },
     Other,
 }
 
 impl<'a> Arguments<'a> {
-    pub(crate) fn iter(self) -> impl ExactSizeIterator<Item = Argument<'a>> {
+    pub(crate) fn iter(self) -> impl ExactSizeIterator<Item = StackValue<'a>> {
         (0..self.count as usize).map(move |position| self.get(position))
     }
 
     /// The argument at this position, counted from 0. A missing one is nil.
-    #[inline]
-    pub(crate) fn get(self, position: usize) -> Argument<'a> {
+    #[inline(always)]
+    pub(crate) fn get(self, position: usize) -> StackValue<'a> {
         if position >= self.count as usize {
-            return Argument::Nil;
+            return StackValue::Nil;
         }
-        let (state, index) = (self.state, position as c_int + 1);
-        // SAFETY: the index is valid. A `Stack` never removes an argument, so its string is not
-        // collected, and Lua never moves a string.
-        unsafe {
-            match ffi::lua_type(state, index) {
-                ffi::LUA_TSTRING => {
-                    let mut length = 0;
-                    let start = ffi::lua_tolstring(state, index, &raw mut length);
-                    Argument::String(std::slice::from_raw_parts(start.cast(), length))
-                }
-                ffi::LUA_TNUMBER => Argument::Number(ffi::lua_tonumber(state, index)),
-                ffi::LUA_TNIL => Argument::Nil,
-                _ => Argument::Other,
-            }
-        }
+        // SAFETY: the index is valid, and a `Stack` never removes an argument.
+        unsafe { read(self.state, position as c_int + 1) }
     }
 }
 
@@ -158,6 +176,64 @@ impl Stack {
                 }
                 _ => ffi::lua_rawset(self.state, -3),
             }
+        }
+        self.count -= 2;
+        Ok(())
+    }
+
+    /// The value that was pushed last.
+    #[inline(always)]
+    pub(crate) fn top(&self) -> StackValue<'_> {
+        assert!(self.count > 0, "a value was pushed first");
+        // SAFETY: the value cannot be popped while the stack is borrowed.
+        unsafe { read(self.state, -1) }
+    }
+
+    #[inline]
+    pub(crate) fn pop(&mut self) {
+        assert!(self.count > 0, "a value was pushed first");
+        // SAFETY: see above.
+        unsafe { ffi::lua_pop(self.state, 1) };
+        self.count -= 1;
+    }
+
+    /// Pushes the value that has `depth` others above it. That may be an argument.
+    pub(crate) fn push_copy(&mut self, depth: u8) {
+        assert!(c_int::from(depth) < self.floor + self.count, "the value exists");
+        // SAFETY: see above.
+        unsafe { ffi::lua_pushvalue(self.next(), -1 - c_int::from(depth)) }
+    }
+
+    /// Pushes the item at this index of the table on top.
+    #[inline]
+    pub(crate) fn push_item(&mut self, index: usize) {
+        self.assert_table(0);
+        // SAFETY: see above.
+        unsafe { ffi::lua_rawgeti_(self.next(), -1, index as c_int) }
+    }
+
+    /// Pushes the value that the table on top has under this name.
+    pub(crate) fn push_field(&mut self, name: &str) {
+        self.assert_table(0);
+        self.push_string(name.as_bytes());
+        // SAFETY: see above.
+        unsafe { ffi::lua_rawget_(self.state, -2) }
+    }
+
+    /// Calls `visit` for each entry of the table on top, with its key and then its value pushed.
+    /// `visit` must leave the stack and the table as they are.
+    pub(crate) fn for_each_entry<E>(
+        &mut self,
+        mut visit: impl FnMut(&mut Stack) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.assert_table(0);
+        self.push_nil();
+        // SAFETY: see above. The key is nil or one that `lua_next` has returned, so it is in the table.
+        while unsafe { ffi::lua_next(self.next(), -2) } != 0 {
+            let count = self.count;
+            visit(self)?;
+            assert_eq!(self.count, count, "the visitor has popped what it has pushed");
+            self.pop();
         }
         self.count -= 2;
         Ok(())

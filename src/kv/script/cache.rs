@@ -5,6 +5,7 @@
 //! the first space, and the oldest are evicted.
 
 use raftkv_base::limits;
+use smallvec::SmallVec;
 
 use crate::state::scope::{EVALUATED_SCRIPTS, SCRIPTS};
 use crate::state::store::Store;
@@ -13,6 +14,9 @@ pub(crate) static SHA1: &ring::digest::Algorithm = &ring::digest::SHA1_FOR_LEGAC
 
 /// The length of a digest, which is in hexadecimal.
 pub(crate) const DIGEST_BYTES: usize = 40;
+
+/// A digest, or nothing for a command that has none.
+pub(crate) type Digest = SmallVec<u8, DIGEST_BYTES>;
 
 const CACHED_SCRIPTS: usize = 2048;
 const CACHED_BYTES: usize = 16 * 1024 * 1024;

@@ -6,7 +6,7 @@ use raftkv_base::limits::scaled;
 use raftkv_commands::logged;
 use raftkv_commands::logged::Logged;
 
-use super::cache::Change;
+use super::cache::{Change, Digest};
 use super::drive::{Invocation, Prepared};
 use super::host::{Program, Role};
 use super::{cache, drive, shebang};
@@ -107,21 +107,19 @@ fn run(call: &mut Call<'_>, args: Args<'_>, named: Named) -> Outcome {
 }
 
 impl Invocation for Eval<'_> {
-    fn digest(&self) -> String {
-        match self.is_by_digest {
-            true => {
-                let name = Some(self.name).filter(|name| name.len() == cache::DIGEST_BYTES);
-                name.and_then(|name| str::from_utf8(name).ok()).unwrap_or("").to_ascii_lowercase()
-            }
-            false => cache::digest(self.name),
+    fn digest(&self) -> Digest {
+        match (self.is_by_digest, <[u8; cache::DIGEST_BYTES]>::try_from(self.name)) {
+            (true, Ok(digest)) => Digest::inline(digest.map(|digit| digit.to_ascii_lowercase())),
+            (true, Err(_)) => Digest::new(),
+            (false, _) => cache::digest(self.name).as_bytes().into(),
         }
     }
 
-    fn prepare<'a>(&'a self, store: &'a Store, digest: &'a str) -> Result<Prepared<'a>, Reply> {
+    fn prepare<'a>(&'a self, store: &'a Store, digest: &'a [u8]) -> Result<Prepared<'a>, Reply> {
         // The same work whether or not this process has compiled it before.
         store.work().add(8 * self.name.len() + 8 * limits::LOOKUP_WORK);
         let source = match self.is_by_digest {
-            true => cache::source(store, digest.as_bytes())
+            true => cache::source(store, digest)
                 .ok_or(Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into()))?,
             false => self.name,
         };
@@ -130,7 +128,7 @@ impl Invocation for Eval<'_> {
         let grows = store.scripts.refusal().is_some()
             && match self.arguments {
                 Some(_) => flags.declares_growth(),
-                None => cache::source(store, digest.as_bytes()).is_none() && cache::is_full(store),
+                None => cache::source(store, digest).is_none() && cache::is_full(store),
             };
         let program = Program { role: Role::Script, digest, body, arguments: self.arguments };
         Ok(Prepared { program, flags, grows })
@@ -139,12 +137,12 @@ impl Invocation for Eval<'_> {
     fn finish(
         &self,
         executor: &mut Executor<'_>,
-        digest: &str,
+        digest: &[u8],
         reply: Reply,
         _: &mut Vec<u8>,
     ) -> (Change, Reply) {
         let Some(store) = executor.logged_store() else { return (Change::None, reply) };
-        let change = cache::change_for(store, digest.as_bytes(), self.arguments.is_none());
+        let change = cache::change_for(store, digest, self.arguments.is_none());
         self.change_cache(store, change);
         (change, reply)
     }
@@ -153,7 +151,7 @@ impl Invocation for Eval<'_> {
         match change {
             Change::None => {}
             Change::Add => cache::add(store, self.name, self.arguments.is_none()),
-            Change::Refresh => cache::refresh(store, self.digest().as_bytes()),
+            Change::Refresh => cache::refresh(store, &self.digest()),
         }
     }
 }

@@ -7,7 +7,7 @@ use raftkv_commands::{Outcome, Scope, Stop, TABLE};
 use raftkv_proto::args::Args;
 use raftkv_proto::reply::Reply;
 
-use super::cache::Change;
+use super::cache::{Change, Digest};
 use super::host::{Host, Program, Role, Script};
 use super::lua::Run;
 use super::outcome::{Replay, StateId};
@@ -21,18 +21,18 @@ use crate::state::store::Store;
 /// What differs between the commands that run Lua.
 pub(super) trait Invocation {
     /// Identifies the code in the script cache, if it belongs there.
-    fn digest(&self) -> String {
-        String::new()
+    fn digest(&self) -> Digest {
+        Digest::new()
     }
 
     /// Finds the code and its flags, or returns the command's reply.
-    fn prepare<'a>(&'a self, store: &'a Store, digest: &'a str) -> Result<Prepared<'a>, Reply>;
+    fn prepare<'a>(&'a self, store: &'a Store, digest: &'a [u8]) -> Result<Prepared<'a>, Reply>;
 
     /// Completes a run that has ended with `reply`. It may add to the `writes` that are logged.
     fn finish(
         &self,
         _executor: &mut Executor<'_>,
-        _digest: &str,
+        _digest: &[u8],
         reply: Reply,
         _writes: &mut Vec<u8>,
     ) -> (Change, Reply) {
@@ -54,7 +54,7 @@ pub(super) struct Prepared<'a> {
 #[derive(Debug)]
 enum State {
     /// The script's digest, and the state in which it started.
-    Running(Host, String, StateId),
+    Running(Host, Digest, StateId),
     Replaying(Replay),
 }
 
@@ -146,7 +146,7 @@ pub(super) fn brief_error(text: String) -> Reply {
 fn start(
     executor: &mut Executor<'_>,
     invocation: &impl Invocation,
-    digest: &str,
+    digest: &[u8],
 ) -> Result<(Host, Run), Reply> {
     let recording = executor.logged_store().and_then(|store| store.scripts.recording.as_mut());
     if let Some(error) = recording.and_then(|recording| recording.forced_error.take()) {
@@ -169,9 +169,9 @@ fn start(
             recording.budget_bytes.saturating_sub(recording.outcomes.len())
         });
     let name = match program.role {
-        Role::Function(name) => str::from_utf8(name).unwrap_or_default(),
+        Role::Function(name) => name,
         Role::Script if program.arguments.is_some() => digest,
-        Role::Script | Role::Libraries => "",
+        Role::Script | Role::Libraries => b"",
     };
     scripts.times.borrow_mut().begin(name, scripts.usage.get().time);
     let script = Script {

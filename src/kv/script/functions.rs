@@ -70,7 +70,7 @@ fn call_function(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 }
 
 impl Invocation for FunctionCall<'_> {
-    fn prepare<'a>(&'a self, store: &'a Store, _: &'a str) -> Result<Prepared<'a>, Reply> {
+    fn prepare<'a>(&'a self, store: &'a Store, _: &'a [u8]) -> Result<Prepared<'a>, Reply> {
         let error = |text: &'static str| Reply::Error(text.into());
         store.work().add(self.name.len() + 8 * limits::LOOKUP_WORK);
         let function = store.function(self.name).ok_or(error(NO_FUNCTION))?;
@@ -82,7 +82,7 @@ impl Invocation for FunctionCall<'_> {
         }
         let program = Program {
             role: Role::Function(function.name),
-            digest: str::from_utf8(function.digest).unwrap_or_default(),
+            digest: function.digest,
             body: shebang::body(function.library.source),
             arguments: Some(self.arguments),
         };
@@ -186,18 +186,18 @@ impl Loading<'_> {
 }
 
 impl Invocation for Loading<'_> {
-    fn prepare<'a>(&'a self, store: &'a Store, _: &'a str) -> Result<Prepared<'a>, Reply> {
+    fn prepare<'a>(&'a self, store: &'a Store, _: &'a [u8]) -> Result<Prepared<'a>, Reply> {
         let libraries = self.libraries(store).map_err(drive::brief_error)?;
         let bodies = libraries.iter().map(|(_, source)| shebang::body(source));
         let arguments = Some((0, self.bodies.get_or_init(|| Owned::new(&LOAD, bodies)).args()));
-        let program = Program { role: Role::Libraries, digest: "", body: b"", arguments };
+        let program = Program { role: Role::Libraries, digest: b"", body: b"", arguments };
         Ok(Prepared { program, flags: shebang::Flags::default(), grows: true })
     }
 
     fn finish(
         &self,
         executor: &mut Executor<'_>,
-        _: &str,
+        _: &[u8],
         reply: Reply,
         writes: &mut Vec<u8>,
     ) -> (Change, Reply) {

@@ -54,7 +54,7 @@ const LOAD_TIME: Duration = Duration::from_millis(500);
 pub(crate) struct Program<'a> {
     pub(crate) role: Role<'a>,
     /// Identifies `body` among compiled code.
-    pub(crate) digest: &'a str,
+    pub(crate) digest: &'a [u8],
     pub(crate) body: &'a [u8],
     /// The number of keys, and the keys and arguments; `None` to only compile it.
     pub(crate) arguments: Option<(usize, Args<'a>)>,
@@ -254,7 +254,9 @@ impl Host {
             run.answer(reply);
         }
         let Some((spec, request, resume)) = &mut self.call else { return true };
-        for chunk in request.encoded[request.encoded.len() - self.unrecorded..].chunks(COPY_BYTES) {
+        while self.unrecorded > 0 {
+            let rest = &request.encoded[request.encoded.len() - self.unrecorded..];
+            let chunk = &rest[..rest.len().min(COPY_BYTES)];
             buffer::prepare(&mut self.writes);
             self.writes.extend_from_slice(chunk);
             self.unrecorded -= chunk.len();

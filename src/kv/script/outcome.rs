@@ -67,21 +67,21 @@ pub(super) fn push(
     reply: &Reply,
     writes: Vec<u8>,
 ) {
-    let mut head = Vec::with_capacity(32);
+    let head = outcomes.tail(reply.ready_bytes() + writes.len());
+    let start = head.len();
     head.extend(state.0.to_le_bytes());
     head.push(change as u8);
-    let reply = encode_reply_head(reply, &mut head);
-    start_field(&mut head, reply.len());
-    start_field(&mut head, reply.len() + writes.len());
-    let writes = buffer::finish(writes);
-    [head.into(), reply, writes.into()].into_iter().for_each(|chunk| outcomes.push(chunk));
-}
-
-/// Prefixes `head` with the length of a field that consists of it and of `later_bytes` more.
-fn start_field(head: &mut Vec<u8>, later_bytes: usize) {
-    let head_bytes = head.len();
-    varint::push(head, head_bytes + later_bytes);
-    head.rotate_left(head_bytes);
+    let reply = encode_reply_head(reply, head);
+    // The lengths of the two fields precede what has been written.
+    let (mut lengths, inner) = ([0; 2 * varint::MOST_BYTES], head.len() - start + reply.len());
+    let outer = varint::write(&mut lengths, 0, inner) + inner + writes.len();
+    let middle = varint::write(&mut lengths, 0, outer);
+    let (end, written) = (varint::write(&mut lengths, middle, inner), start..head.len());
+    head.extend_from_slice(&lengths[..end]);
+    head.copy_within(written, start + end);
+    head[start..][..end].copy_from_slice(&lengths[..end]);
+    outcomes.push(reply);
+    outcomes.push(buffer::finish(writes));
 }
 
 pub(super) fn push_write(writes: &mut Vec<u8>, scope: Scope, code: u16, args: Args<'_>) {
@@ -91,12 +91,12 @@ pub(super) fn push_write(writes: &mut Vec<u8>, scope: Scope, code: u16, args: Ar
 
 /// The part of a write that precedes its encoded arguments.
 pub(super) fn push_write_head(writes: &mut Vec<u8>, scope: Scope, code: u16, args: Args<'_>) {
-    // Most writes fit, so that the first of a script takes one allocation instead of several.
-    writes.reserve(256);
-    varint::push(writes, 7 + args.encoded().len());
-    writes.push(scope.to_byte());
-    writes.extend(code.to_le_bytes());
-    writes.extend((args.len() as u32).to_le_bytes());
+    // The writes of most scripts fit, and so take one allocation instead of several.
+    writes.reserve(if writes.is_empty() { 1024 } else { 0 });
+    let ([a, b], [c, d, e, f]) = (code.to_le_bytes(), (args.len() as u32).to_le_bytes());
+    let head = [scope.to_byte(), a, b, c, d, e, f];
+    varint::push(writes, head.len() + args.encoded().len());
+    writes.extend_from_slice(&head);
 }
 
 /// Splits off the next field.
@@ -177,26 +177,24 @@ impl Replay {
     }
 
     fn decode(outcomes: &mut Bytes) -> Option<(StateId, Replay)> {
-        let all = std::mem::take(outcomes);
+        let mut all = std::mem::take(outcomes);
         let mut later = &all[..];
         let mut writes = field(&mut later)?;
-        *outcomes = all.slice_ref(later);
         let (recorded, [change, reply @ ..]) = field(&mut writes)?.split_first_chunk()? else {
             return None;
         };
-        let replay = Replay {
-            change: match change {
-                1 => Change::Add,
-                2 => Change::Refresh,
-                _ => Change::None,
-            },
-            reply: decode_shared_reply(all.slice_ref(reply))?,
-            writes: all.slice_ref(writes),
-            resume: None,
-            copy: None,
-            copied_bytes: 0,
+        let (state, end) = (StateId(u64::from_le_bytes(*recorded)), all.len() - later.len());
+        let change = match change {
+            1 => Change::Add,
+            2 => Change::Refresh,
+            _ => Change::None,
         };
-        Some((StateId(u64::from_le_bytes(*recorded)), replay))
+        let (reply, start) = (decode_shared_reply(&all, reply)?, end - writes.len());
+        *outcomes = all.split_off(end);
+        all.advance(start);
+        let replay =
+            Replay { change, reply, writes: all, resume: None, copy: None, copied_bytes: 0 };
+        Some((state, replay))
     }
 
     /// Applies writes until the budget is spent. Returns whether all are done; `None` if malformed.

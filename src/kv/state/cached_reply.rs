@@ -87,7 +87,10 @@ impl Cached {
 
     pub(super) fn decode(&self) -> Option<Reply> {
         match self {
-            Cached::Large(reply) => decode_shared_reply(reply.chunks.concat().into()),
+            Cached::Large(reply) => {
+                let whole = reply.chunks.concat().into();
+                decode_shared_reply(&whole, &whole)
+            }
             small => decode_reply(small.small_bytes()),
         }
     }

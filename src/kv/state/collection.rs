@@ -5,12 +5,14 @@
 //! other node is a record in the `PAGES` space. Empty nodes are removed; nodes vary in size, so
 //! sparse ones need no merging.
 //!
-//! This file opens a collection and reads it. `node.rs` has the encoding of nodes, `edit.rs` and
-//! `split.rs` change the tree, and `batch.rs` sorts many changes first.
+//! This file reads a collection, and `root.rs` opens and saves it. `node.rs` has the encoding of
+//! nodes, `edit.rs` and `split.rs` change the tree, and `batch.rs` sorts many changes first.
 
 mod batch;
 mod edit;
 mod node;
+mod root;
+mod splice;
 mod split;
 #[cfg(test)]
 mod tests;
@@ -19,27 +21,25 @@ use std::cell::Cell;
 use std::ops::Range;
 
 pub(crate) use batch::Batch;
-use byteorder::{ByteOrder as _, LittleEndian};
 pub(crate) use edit::{Cursor, Run};
 pub(crate) use node::Pair;
 use raftkv_base::limits;
 use raftkv_commands::Kind;
-use raftkv_proto::varint;
+pub(crate) use root::Saving;
 
-use self::edit::END_PADDING_BYTES;
 use self::node::{At, Child, Entries, is_less};
+use self::root::Root;
 use self::split::SWEEP_PER_PAGE;
 use super::fields::Expiring;
 use super::order::Order;
-use super::store::{Page, PageKey, RootHeader, Store};
-
-/// Capacity reserved for a root's header and count.
-const ROOT_PREFIX_CAPACITY: usize = 20;
+use super::store::{PageKey, RootHeader, Store};
+use crate::engine::slab::Span;
 
 /// The class of keyspace events that apply to every type; see [`Kind::event_class`].
 pub(crate) const GENERIC_EVENT: u8 = b'g';
 
 /// Reads the kind from an encoded root.
+#[inline]
 pub(crate) fn kind_of(root: &[u8]) -> Kind {
     [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Stream]
         [usize::from(root[RootHeader::TAG] & RootHeader::KIND)]
@@ -70,7 +70,8 @@ struct Leaf<'a> {
     start: Place,
 }
 
-/// An opened collection. Edits write pages at once, so a changed root must be stored too.
+/// An opened collection. Edits write to the store at once, so a changed collection must be saved
+/// too. It reads its root from the key's record, so nothing else may write that key while it is used.
 #[derive(Debug, Clone)]
 pub(crate) struct Collection {
     pub(crate) kind: Kind,
@@ -82,7 +83,7 @@ pub(crate) struct Collection {
     id: u64,
     height: u8,
     count: usize,
-    root: Vec<u8>,
+    root: Root,
     /// The entry that was read last, unless an edit has followed. A loop that reads in order
     /// continues from it, and so searches the tree once per leaf.
     last_read: Cell<Option<Place>>,
@@ -92,64 +93,6 @@ impl Collection {
     /// The memory of each of its pages. A small collection has only its root.
     pub(crate) fn page_sizes(&self, store: &Store) -> impl Iterator<Item = usize> {
         (self.id != 0).then(|| store.page_sizes(self.id.to_le_bytes())).into_iter().flatten()
-    }
-
-    /// Creates an empty collection.
-    pub(crate) fn new(kind: Kind) -> Collection {
-        let (expiring, root, last_read) = Default::default();
-        Collection {
-            kind,
-            is_changed: false,
-            expiring,
-            order: Order::None,
-            id: 0,
-            height: 0,
-            count: 0,
-            root,
-            last_read,
-        }
-    }
-
-    /// Opens a collection from its stored root. [`RootHeader`] describes the layout.
-    pub(crate) fn decode(root: &[u8]) -> Collection {
-        let (id, height) = match root[RootHeader::TAG] & RootHeader::HAS_PAGES {
-            0 => (0, 0),
-            _ => (LittleEndian::read_u64(&root[RootHeader::ID]), root[RootHeader::HEIGHT]),
-        };
-        let mut rest = &root[RootHeader::bytes(root)..];
-        let count = varint::take(&mut rest).expect("a root has a count");
-        let expiring = RootHeader::expiring(root);
-        let order = Order::decode(root[RootHeader::TAG], count - 2 * expiring.fields, &mut rest);
-        // The spare capacity lets the node grow in place, and become a page.
-        let mut node = Vec::with_capacity(rest.len() + END_PADDING_BYTES);
-        node.extend_from_slice(rest);
-        let empty = Collection::new(kind_of(root));
-        Collection { id, height, count, root: node, expiring, order, ..empty }
-    }
-
-    /// The number of entries under an encoded root.
-    pub(crate) fn count_of(root: &[u8]) -> usize {
-        varint::take(&mut &root[RootHeader::bytes(root)..]).expect("a root has a count")
-    }
-
-    /// Encodes the root, to be stored as the value of the collection's key.
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut root =
-            Vec::with_capacity(ROOT_PREFIX_CAPACITY + self.order.bytes() + self.root.len());
-        root.push(self.kind as u8);
-        if self.id != 0 {
-            root[RootHeader::TAG] |= RootHeader::HAS_PAGES;
-            root.extend(self.id.to_le_bytes());
-            root.push(self.height);
-        }
-        if let Some(next) = self.expiring.next {
-            root[RootHeader::TAG] |= RootHeader::HAS_DEADLINES;
-            root.extend([next.0, self.expiring.fields as u64].map(u64::to_le_bytes).as_flattened());
-        }
-        varint::push(&mut root, self.count);
-        self.order.encode(&mut root);
-        root.extend_from_slice(&self.root);
-        root
     }
 
     /// Copies some pages from the number `next` on to `copy`, which starts as a clone of this
@@ -171,11 +114,6 @@ impl Collection {
         numbers.last().inspect(|last| *next = *last + 1).is_none()
     }
 
-    /// The ranks of the members in Redis's order, if the collection has one.
-    pub(crate) fn ordered_ranks(&self, store: &Store) -> Option<Vec<u16>> {
-        self.order.ranks(self.iter(store, 0..self.stored_fields(), false))
-    }
-
     /// The entries at [`Collection::ordered_ranks`].
     pub(crate) fn ordered_members<'a>(&'a self, store: &'a Store) -> Option<Vec<Pair<'a>>> {
         let ranks = self.ordered_ranks(store)?;
@@ -191,13 +129,14 @@ impl Collection {
     }
 
     /// The number of entries.
+    #[inline]
     pub(crate) fn count(&self) -> usize {
         self.count
     }
 
     /// The node with this page number.
     fn page<'a>(&self, store: &'a Store, number: u64) -> &'a [u8] {
-        node_in(store.find_page(PageKey::new(self.id, number)).1)
+        node_in(store.find_page(PageKey::new(self.id, number), true).1)
     }
 
     /// The leaf that holds a position. A rank becomes relative to that leaf.
@@ -211,14 +150,16 @@ impl Collection {
         &'a self,
         store: &'a Store,
         at: &mut At<'_>,
-        mut visit: impl FnMut(Page, Child),
+        mut visit: impl FnMut(Span, Child),
     ) -> Leaf<'a> {
         store.work().add(limits::LOOKUP_WORK);
-        let (mut node, mut count) = (&self.root[..], self.count);
+        let (mut node, mut count) = (self.root_node(store), self.count);
+        // The way to either end of a queue needs no scan.
+        let is_scanned = !matches!(*at, At::Rank(rank) if rank == 0 || rank + 1 >= count);
         let mut start = Place { page: None, offset: 0, rank: 0 };
         for _ in 0..self.height {
             let child = at.in_inner(node, count);
-            let (page, bytes) = store.find_page(PageKey::new(self.id, child.number));
+            let (page, bytes) = store.find_page(PageKey::new(self.id, child.number), is_scanned);
             visit(page, child);
             (node, count) = (node_in(bytes), child.count);
             (start.page, start.rank) = (Some(child.number), start.rank + child.before);
@@ -232,7 +173,8 @@ impl Collection {
         store: &'a Store,
         mut place: Place,
     ) -> impl Iterator<Item = (Place, Pair<'a>)> {
-        let leaf = place.page.map_or(&self.root[..], |number| self.page(store, number));
+        let leaf =
+            place.page.map_or_else(|| self.root_node(store), |number| self.page(store, number));
         let mut rest = Entries(&leaf[place.offset..]);
         std::iter::from_fn(move || {
             let entry = rest.next()?;

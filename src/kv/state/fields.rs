@@ -125,7 +125,7 @@ impl Collection {
         if self.order.is_kept() {
             let sooner = |time| self.seek(store, &by_deadline(time, b"")).0 - self.soonest_rank();
             let (rank, position) = (self.seek(store, key).0, deadline.map_or(usize::MAX, sooner));
-            self.order.place(rank, position);
+            self.place(store, rank, position);
         }
     }
 

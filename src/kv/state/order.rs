@@ -8,11 +8,12 @@
 //!
 //! As in Redis, a collection that has exceeded a limit never gets its order back.
 
+use byteorder::{ByteOrder as _, LittleEndian};
 use raftkv_commands::Kind;
 use raftkv_proto::integer::parse_integer;
 
-use super::collection::Pair;
-use super::store::RootHeader;
+use super::collection::{Collection, Pair};
+use super::store::{RootHeader, Store};
 
 /// `hash-max-listpack-entries` and `set-max-intset-entries`
 const FIELDS_OR_INTEGERS: usize = 512;
@@ -21,26 +22,22 @@ pub(crate) const MEMBERS: usize = 128;
 /// The limit on a name or a value: `hash-max-listpack-value` and its equivalents.
 pub(crate) const ELEMENT_BYTES: usize = 64;
 
-/// The members that a command can add before the positions are moved to a larger allocation.
-const SPARE_POSITIONS: usize = 8;
+/// Up to this many members, a position takes one byte.
+const NARROW_MEMBERS: usize = 1 << u8::BITS;
 
-/// The values of [`RootHeader::ORDER`].
-const NUMERIC: u8 = 0x10;
-const POSITIONS: u8 = 0x20;
-const OUTGROWN: u8 = 0x30;
-
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
+/// The discriminants are the values of [`RootHeader::ORDER`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
 pub(crate) enum Order {
     /// Another type, or a collection from before command set 5. While it is small, it is listed
     /// sorted by name.
-    #[default]
-    None,
-    /// It has exceeded a limit, and is listed in the order of its tree.
-    Outgrown,
+    None = 0,
     /// A set of integers.
-    Numeric,
-    /// The position in the listing of the member at each rank.
-    Positions(Vec<u16>),
+    Numeric = 0x10,
+    /// The root has the position in the listing of the member at each rank.
+    Positions = 0x20,
+    /// It has exceeded a limit, and is listed in the order of its tree.
+    Outgrown = 0x30,
 }
 
 /// The name in the key of a member's entry, which starts with the name's hash.
@@ -48,8 +45,27 @@ pub(crate) fn name(key: &[u8]) -> &[u8] {
     &key[size_of::<u32>()..]
 }
 
-fn is_wide(members: usize) -> bool {
-    members > 1 << u8::BITS
+/// The size of each position, given the number of members or the size of all their positions.
+#[inline]
+fn width(members_or_bytes: usize) -> usize {
+    if members_or_bytes > NARROW_MEMBERS { 2 } else { 1 }
+}
+
+fn decode(positions: &[u8]) -> Vec<u16> {
+    match width(positions.len()) {
+        1 => positions.iter().copied().map(u16::from).collect(),
+        _ => positions.as_chunks().0.iter().copied().map(u16::from_le_bytes).collect(),
+    }
+}
+
+/// Applies `change` to each of the encoded positions.
+#[inline]
+fn shift(positions: &mut [u8], change: impl Fn(u16) -> u16) {
+    if width(positions.len()) == 1 {
+        return positions.iter_mut().for_each(|it| *it = change((*it).into()) as u8);
+    }
+    let wide = positions.as_chunks_mut().0.iter_mut();
+    wide.for_each(|it| *it = change(u16::from_le_bytes(*it)).to_le_bytes());
 }
 
 /// Given the position of each item, returns the item at each position, and vice versa.
@@ -71,7 +87,7 @@ impl Order {
     /// The order of an empty collection.
     pub(crate) fn new(kind: Kind) -> Order {
         match kind {
-            Kind::Hash => Order::Positions(Vec::with_capacity(SPARE_POSITIONS)),
+            Kind::Hash => Order::Positions,
             Kind::Set => Order::Numeric,
             _ => Order::None,
         }
@@ -79,106 +95,123 @@ impl Order {
 
     /// Whether the collection is listed in Redis's order.
     #[inline]
-    pub(crate) fn is_kept(&self) -> bool {
-        matches!(self, Order::Numeric | Order::Positions(_))
+    pub(crate) fn is_kept(self) -> bool {
+        matches!(self, Order::Numeric | Order::Positions)
     }
 
-    /// Takes the order from the front of `rest`, for a root with this tag and number of members.
+    /// The order of a root with this tag.
     #[inline]
-    pub(crate) fn decode(tag: u8, members: usize, rest: &mut &[u8]) -> Order {
-        match tag & RootHeader::ORDER {
-            POSITIONS => {}
-            NUMERIC => return Order::Numeric,
-            OUTGROWN => return Order::Outgrown,
-            _ => return Order::None,
-        }
-        let bytes;
-        (bytes, *rest) = rest.split_at(members << usize::from(is_wide(members)));
-        let mut positions = Vec::with_capacity(members + SPARE_POSITIONS);
-        match is_wide(members) {
-            true => positions.extend(bytes.as_chunks().0.iter().copied().map(u16::from_le_bytes)),
-            false => positions.extend(bytes.iter().copied().map(u16::from)),
-        }
-        Order::Positions(positions)
+    pub(crate) fn of_tag(tag: u8) -> Order {
+        [Order::None, Order::Numeric, Order::Positions, Order::Outgrown]
+            [usize::from((tag & RootHeader::ORDER) >> RootHeader::ORDER.trailing_zeros())]
     }
 
-    /// The most bytes that [`Order::encode`] appends.
-    pub(crate) fn bytes(&self) -> usize {
-        if let Order::Positions(positions) = self { size_of_val(&positions[..]) } else { 0 }
-    }
-
-    /// Marks the order in the root's tag, and appends its positions.
+    /// Its bits in a root's tag.
     #[inline]
-    pub(crate) fn encode(&self, root: &mut Vec<u8>) {
-        match self {
-            Order::None => {}
-            Order::Outgrown => root[RootHeader::TAG] |= OUTGROWN,
-            Order::Numeric => root[RootHeader::TAG] |= NUMERIC,
-            Order::Positions(positions) => {
-                root[RootHeader::TAG] |= POSITIONS;
-                match is_wide(positions.len()) {
-                    true => root.extend(positions.iter().flat_map(|it| it.to_le_bytes())),
-                    false => root.extend(positions.iter().map(|it| *it as u8)),
-                }
-            }
-        }
+    pub(crate) fn tag(self) -> u8 {
+        self as u8
     }
 
-    /// The ranks of the `members` in the order of the listing.
-    pub(crate) fn ranks<'a>(&self, members: impl Iterator<Item = Pair<'a>>) -> Option<Vec<u16>> {
-        match self {
+    /// The bytes that it takes in a root with this many members.
+    #[inline]
+    pub(crate) fn bytes(self, members: usize) -> usize {
+        if self == Order::Positions { members * width(members) } else { 0 }
+    }
+}
+
+impl Collection {
+    /// The ranks of the members in Redis's order, if the collection has one.
+    pub(crate) fn ordered_ranks(&self, store: &Store) -> Option<Vec<u16>> {
+        match self.order {
             Order::None | Order::Outgrown => None,
-            Order::Numeric => Some(sort_numerically(members)),
-            Order::Positions(positions) => Some(inverse(positions)),
+            Order::Numeric => {
+                Some(sort_numerically(self.iter(store, 0..self.stored_fields(), false)))
+            }
+            Order::Positions => Some(inverse(&decode(self.positions(store)))),
         }
     }
 
-    /// The order after `entry` was written. `new_rank` is its rank if it is new, and `members`
-    /// includes it.
-    pub(crate) fn after_put<'a>(
-        self,
-        kind: Kind,
+    /// Updates an order that is kept, after a member was written. `new_rank` is its rank if it is new.
+    #[inline]
+    pub(super) fn order_after_put(
+        &mut self,
+        store: &Store,
         (key, value): Pair<'_>,
         new_rank: Option<usize>,
-        (count, members): (usize, impl Iterator<Item = Pair<'a>>),
-    ) -> Order {
-        let limit = if kind == Kind::Hash { FIELDS_OR_INTEGERS } else { MEMBERS };
-        let fits = |count| count <= limit && name(key).len().max(value.len()) <= ELEMENT_BYTES;
-        match (self, new_rank) {
-            (Order::Numeric, _) if parse_integer(name(key)).is_some() => {
-                if count <= FIELDS_OR_INTEGERS { Order::Numeric } else { Order::Outgrown }
-            }
-            (Order::Numeric, _) if fits(count) => {
-                Order::Positions(inverse(&sort_numerically(members)))
-            }
-            (Order::Positions(mut positions), _) if fits(count) => {
-                if let Some(rank) = new_rank {
-                    positions.insert(rank, positions.len() as u16);
+    ) {
+        let count = self.stored_fields();
+        let limit = if self.kind == Kind::Hash { FIELDS_OR_INTEGERS } else { MEMBERS };
+        let fits = count <= limit && name(key).len().max(value.len()) <= ELEMENT_BYTES;
+        self.order =
+            match self.order {
+                Order::Numeric if parse_integer(name(key)).is_some() => {
+                    if count <= FIELDS_OR_INTEGERS { Order::Numeric } else { Order::Outgrown }
                 }
-                Order::Positions(positions)
-            }
-            _ => Order::Outgrown,
-        }
+                Order::Numeric if fits => {
+                    let ranks = sort_numerically(self.iter(store, 0..count, false));
+                    self.set_positions(store, &inverse(&ranks));
+                    Order::Positions
+                }
+                Order::Positions if fits => {
+                    if let Some(rank) = new_rank {
+                        self.insert_position(store, rank, usize::MAX);
+                    }
+                    Order::Positions
+                }
+                _ => Order::Outgrown,
+            };
     }
 
-    /// Follows the removal of `count` entries from `rank` on. Entries that are not members have the
-    /// highest ranks, and are ignored.
-    #[inline]
-    pub(crate) fn remove(&mut self, rank: usize, count: usize) {
-        let Order::Positions(positions) = self else { return };
-        for _ in rank..positions.len().min(rank + count) {
-            let removed = positions.remove(rank);
-            positions.iter_mut().for_each(|position| *position -= u16::from(*position > removed));
+    /// The number of members that have a position, and the size of each position.
+    fn position_shape(&self, store: &Store) -> (usize, usize) {
+        let bytes = self.positions(store).len();
+        if width(bytes) == 1 { (bytes, 1) } else { (bytes / 2, 2) }
+    }
+
+    fn set_positions(&mut self, store: &Store, positions: &[u16]) {
+        let (old, width) = (0..self.positions(store).len(), width(positions.len()));
+        let new = positions.iter().flat_map(|it| it.to_le_bytes().into_iter().take(width));
+        self.splice_positions(store, old, &Vec::from_iter(new));
+    }
+
+    /// Gives a new member at `rank` a position, or the last one if that is beyond the end.
+    fn insert_position(&mut self, store: &Store, rank: usize, position: usize) {
+        let (members, width) = self.position_shape(store);
+        let new = position.min(members) as u16;
+        let make_space = |other: u16| other + u16::from(other >= new);
+        if members == NARROW_MEMBERS {
+            let mut all = Vec::from_iter(decode(self.positions(store)).into_iter().map(make_space));
+            all.insert(rank, new);
+            return self.set_positions(store, &all);
+        }
+        if position < members {
+            shift(self.splice_positions(store, 0..0, &[]), make_space);
+        }
+        self.splice_positions(store, rank * width..rank * width, &new.to_le_bytes()[..width]);
+    }
+
+    /// Follows the removal of `count` entries from `rank` on, for [`Order::Positions`]. Entries that
+    /// are not members have the highest ranks, and are ignored.
+    pub(super) fn remove_positions(&mut self, store: &Store, rank: usize, count: usize) {
+        for _ in rank..self.position_shape(store).0.min(rank + count) {
+            let (members, width) = self.position_shape(store);
+            let old = rank * width..(rank + 1) * width;
+            let removed =
+                LittleEndian::read_uint(&self.positions(store)[old.clone()], width) as u16;
+            let rest = self.splice_positions(store, old, &[]);
+            shift(rest, |other| other - u16::from(other > removed));
+            if members == NARROW_MEMBERS + 1 {
+                let all = decode(rest);
+                self.set_positions(store, &all);
+            }
         }
     }
 
     /// Moves the member at `rank` to a position, or to the end if that is beyond it.
-    pub(crate) fn place(&mut self, rank: usize, position: usize) {
-        self.remove(rank, 1);
-        if let Order::Positions(positions) = self {
-            let new = position.min(positions.len()) as u16;
-            positions.iter_mut().for_each(|position| *position += u16::from(*position >= new));
-            positions.insert(rank, new);
+    pub(crate) fn place(&mut self, store: &Store, rank: usize, position: usize) {
+        if self.order == Order::Positions {
+            self.remove_positions(store, rank, 1);
+            self.insert_position(store, rank, position);
         }
     }
 }

@@ -23,8 +23,11 @@ pub struct ScriptTimes {
 }
 
 impl ScriptTimes {
-    pub(crate) fn begin(&mut self, name: &str, used: Duration) {
-        name.get(..NAME_BYTES).unwrap_or(name).clone_into(&mut self.current);
+    pub(crate) fn begin(&mut self, name: &[u8], used: Duration) {
+        let name = name.get(..NAME_BYTES).unwrap_or(name);
+        if self.current.as_bytes() != name {
+            str::from_utf8(name).unwrap_or_default().clone_into(&mut self.current);
+        }
         self.started = used;
     }
 

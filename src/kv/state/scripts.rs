@@ -157,7 +157,7 @@ impl Environment {
     pub(crate) fn begin_entry(&mut self, base: u64, outcomes: Bytes) {
         (self.base, self.staged_bytes, self.outcomes) = (base, outcomes.len(), outcomes);
         self.admin_calls.get_mut().clear();
-        self.reads.take();
+        self.forget_reads();
     }
 
     /// Starts the budget that the scripts of a command or transaction share.
@@ -165,6 +165,11 @@ impl Environment {
     pub fn begin_command(&self, settings: &ScriptSettings) {
         self.settings.set(*settings);
         self.usage.take();
+        self.forget_reads();
+    }
+
+    #[inline]
+    fn forget_reads(&self) {
         if !self.reads.borrow().is_empty() {
             self.reads.take();
         }
@@ -209,54 +214,96 @@ impl Environment {
     }
 
     /// The error of a command whose scripts were stopped.
+    #[inline]
     pub(crate) fn stop_error(&self) -> Option<String> {
+        self.usage.get().stop.map(|reason| self.error_for(reason))
+    }
+
+    fn error_for(&self, reason: Halt) -> String {
         let Limits { time, memory_bytes, effects_bytes } = self.limits();
         let budget_bytes =
             self.recording.as_ref().map_or(effects_bytes, |recording| recording.budget_bytes);
-        let limit = match (self.usage.get().stop?, self.refusal()) {
+        let limit = match (reason, self.refusal()) {
             (Halt::Killed, _) => {
-                return Some("ERR Script killed by user with SCRIPT KILL; it had no effect".into());
+                return "ERR Script killed by user with SCRIPT KILL; it had no effect".into();
             }
             (Halt::LoadTime, _) => {
-                return Some("ERR Error registering functions: FUNCTION LOAD timeout".into());
+                return "ERR Error registering functions: FUNCTION LOAD timeout".into();
             }
             (Halt::Time, _) => format!("scripts.time_limit_ms ({})", time.as_millis()),
             (Halt::Memory, _) => format!("scripts.max_memory ({memory_bytes} bytes)"),
             (_, Some(Refusal { is_disk_full: true, reply: Reply::Error(text) })) => {
-                return Some(text.to_string());
+                return text.to_string();
             }
             _ if budget_bytes < effects_bytes => {
                 "the output limit (15 MiB until every node is upgraded)".to_owned()
             }
             _ => format!("the output limit (scripts.max_effects, {effects_bytes} bytes)"),
         };
-        Some(format!("ERR the script exceeded {limit} and had no effect"))
+        format!("ERR the script exceeded {limit} and had no effect")
     }
 }
+
+/// Bytes are copied into the last chunk of [`Outcomes`] while that stays within this size.
+const JOINED_BYTES: usize = 4096;
 
 /// Encoded outcomes. They stay in chunks, because one copy of a large one would block the loop.
 #[derive(Debug, Default, Clone)]
 pub struct Outcomes {
     chunks: VecDeque<Bytes>,
+    /// The size of `chunks`.
     bytes: usize,
+    /// The bytes that follow them. Most outcomes are only here.
+    tail: Vec<u8>,
 }
 
 impl Outcomes {
     pub fn len(&self) -> usize {
-        self.bytes
+        self.bytes + self.tail.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.bytes == 0
+        self.len() == 0
     }
 
-    pub(crate) fn push(&mut self, chunk: Bytes) {
+    /// The buffer to which a few bytes can be appended. It has space for `later_bytes` more, unless
+    /// those are many.
+    pub(crate) fn tail(&mut self, later_bytes: usize) -> &mut Vec<u8> {
+        self.tail.reserve(64 + if later_bytes < JOINED_BYTES { later_bytes } else { 0 });
+        &mut self.tail
+    }
+
+    pub(crate) fn push(&mut self, chunk: impl AsRef<[u8]> + Into<Bytes>) {
+        if self.tail.len() + chunk.as_ref().len() <= JOINED_BYTES {
+            return self.tail.extend_from_slice(chunk.as_ref());
+        }
+        self.close_tail();
+        self.push_chunk(chunk.into());
+    }
+
+    fn close_tail(&mut self) {
+        let tail = std::mem::take(&mut self.tail);
+        self.push_chunk(tail.into());
+    }
+
+    fn push_chunk(&mut self, chunk: Bytes) {
         self.bytes += chunk.len();
         self.chunks.extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
     }
 
-    /// Moves the first `count` bytes to `out`, or all if there are fewer.
+    /// Removes the first `count` bytes, or all if there are fewer.
+    pub(crate) fn take(&mut self, count: usize) -> Vec<u8> {
+        if self.bytes == 0 && count >= self.tail.len() {
+            return std::mem::take(&mut self.tail);
+        }
+        let mut out = Vec::new();
+        self.drain_into(count, &mut out);
+        out
+    }
+
+    /// Like [`Outcomes::take`], but appends them to `out`.
     pub fn drain_into(&mut self, count: usize, out: &mut Vec<u8>) {
+        self.close_tail();
         let left = self.bytes.saturating_sub(count);
         out.reserve(self.bytes - left);
         while self.bytes > left {

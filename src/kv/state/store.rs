@@ -28,7 +28,7 @@ use std::sync::Arc;
 pub use cache::{CacheKey, Survey, read_hash};
 pub use compaction::Need;
 pub use outline::Outline;
-pub(crate) use pages::{Page, PageKey};
+pub(crate) use pages::PageKey;
 use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_base::types::{ClusterTime, CommandSet, Lineage, Revision};

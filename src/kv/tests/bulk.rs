@@ -30,6 +30,12 @@ fn run(machine: &mut StateMachine, words: &[&[u8]]) -> Reply {
     Executor::for_read(&HANDLERS, &context, Until::UNLIMITED).run(command, args, &mut None).unwrap()
 }
 
+pub(super) fn run_line(machine: &mut StateMachine, line: &str) -> Reply {
+    let reply = run(machine, &Vec::from_iter(line.split(' ').map(str::as_bytes)));
+    assert!(!matches!(reply, Reply::Error(_)), "{line:.60}: {reply:?}");
+    reply
+}
+
 /// Applies empty entries until no deleted collection has pages, and returns their number.
 fn sweep(machine: &mut StateMachine) -> usize {
     let mut entries = 0;

@@ -3,9 +3,11 @@
 mod apply_any;
 mod bulk;
 mod field_model;
+mod in_place;
 mod lease_model;
 mod scan;
 mod snapshot_model;
 mod store_model;
+mod trimming;
 
 use crate::execute;

@@ -133,7 +133,7 @@ impl Fixture {
     }
 }
 
-fn context() -> SnapshotContext {
+pub(super) fn context() -> SnapshotContext {
     SnapshotContext {
         cluster: ClusterId(7),
         membership_index: LogIndex(1),
@@ -167,13 +167,13 @@ fn apply(machine: &mut StateMachine, applied: &Applied) {
     }
 }
 
-fn load(file: &[u8], chunk_bytes: usize) -> (SnapshotHeader, StateMachine) {
+pub(super) fn load(file: &[u8], chunk_bytes: usize) -> (SnapshotHeader, StateMachine) {
     let mut loader = Loader::new();
     file.chunks(chunk_bytes).for_each(|chunk| loader.feed(chunk).expect("just written"));
     loader.finish().expect("the file is complete")
 }
 
-fn whole_snapshot(machine: &mut StateMachine) -> Vec<u8> {
+pub(super) fn whole_snapshot(machine: &mut StateMachine) -> Vec<u8> {
     let mut file = Vec::new();
     machine.begin_snapshot(context(), &mut file);
     while machine.snapshot_slice(usize::MAX, &mut file).is_none() {}

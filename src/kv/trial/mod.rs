@@ -54,6 +54,7 @@ use raftkv_proto::empty_payload::EmptyPayload;
 use raftkv_proto::entry::{Entry, EntryKind};
 use raftkv_proto::reply::Reply;
 use raftkv_proto::upload::UploadStep;
+use smallvec::SmallVec;
 
 use super::state::uploads::Uploaded;
 use crate::acl::RECOVERY;
@@ -174,7 +175,7 @@ struct Running {
     /// will not, so it is not run here either.
     is_admitted: bool,
     /// For each command that has run, the bytes of its outcomes.
-    outcome_bytes: Vec<usize>,
+    outcome_bytes: SmallVec<usize, 1>,
     /// The sum of `outcome_bytes`.
     recorded_bytes: usize,
     /// The running command is void if the store, plus the replies that a transaction holds beyond
@@ -286,7 +287,7 @@ impl Trial {
         self.running = Some(Running {
             is_admitted: self.gateways.admit(batch.id) == Verdict::Apply,
             attempt,
-            outcome_bytes: Vec::new(),
+            outcome_bytes: SmallVec::new(),
             recorded_bytes: 0,
             ceiling: u64::MAX,
             full_sizes: None,
@@ -455,8 +456,7 @@ impl Running {
                 false => command,
             };
             if is_inline && has_outcomes {
-                let mut own = Vec::new();
-                outcomes.drain_into(self.outcome_bytes[position], &mut own);
+                let own = outcomes.take(self.outcome_bytes[position]);
                 let wrapped = Logged::Resolved { outcomes: &own, inner: command }.encode(&TABLE);
                 builder.push(wrapped.spec.code, &wrapped.args());
             } else {

@@ -67,8 +67,7 @@ impl StateMachine {
         if let Some(error) = scripts.stop_error() {
             return Err(error);
         }
-        let mut encoded = Vec::new();
-        scripts.recording.expect("set above").outcomes.drain_into(usize::MAX, &mut encoded);
+        let encoded = scripts.recording.expect("set above").outcomes.take(usize::MAX);
         Ok(Effects::all_of(encoded.into()))
     }
 }

@@ -379,6 +379,31 @@ def test_seeded_random_numbers_are_those_of_redis(shared_node, references, refer
         assert shared_node.call("EVAL", script, 0, seed) == expected, seed
 
 
+RESULTS = [
+    "{1, 'a', {2.9, {true, false}}, {}, nil, 3}",
+    "{[1] = 1, [2] = 2, [4] = 4}",
+    "{1, 2, name = 'ignored', ok = 1, err = {}, double = 'text', map = 1, set = true}",
+    "{{ok = 'a\\nb'}, {double = 2.5}, {big_number = '12345678901234567890123'}, type}",
+    "{verbatim_string = {format = 'txt', string = 'text'}}",
+    "{7, verbatim_string = {string = 1}}",
+    "{map = {a = {map = {[1] = {set = {x = true}}}}, b = {}, c = 3}}",
+    "{set = {'a', 'b'}, 1}",
+    "{map = {}}",
+    "{0 .. '', -7 .. '', 10 .. '', 1e14 - 1 .. '', 1 - 1e14 .. '', 1e14 .. '', 2^63 .. '', 0.5 .. ''}",
+    "{tostring(tonumber('-0')), tostring(1 / 0), tostring(1798761600123)}",
+    """(function(t, keys)
+        for i = 1, 300 do t['job:' .. i] = i end
+        for key in pairs(t) do keys[#keys + 1] = key end
+        return keys end)({}, {})""",
+]
+
+
+@pytest.mark.parametrize("result", RESULTS)
+def test_results_are_converted_as_in_redis(shared_node, references, result):
+    expected = references("redis-7").call("EVAL", f"return {result}", 0)
+    assert shared_node.call("EVAL", f"return {result}", 0) == expected
+
+
 def test_seed_does_not_make_later_scripts_predictable(shared_node):
     seeded = ["EVAL_RO", "math.randomseed(1) return math.random(1000000)", 0]
     replies = run(shared_node, *[seeded, ["EVAL_RO", "return math.random(2^50)", 0]] * 5)

@@ -220,6 +220,44 @@ def test_both_builds_apply_collections_and_permissions_alike(new_cluster, old_bi
     compare_contents(cluster)
 
 
+def random_edit(rng, is_growing):
+    """One change of a collection. Its elements cross each size at which the layout changes."""
+    sizes = [1, 8, 40, 64] if rng.random() < 0.97 else [65, 130, 800, 9000]
+    value, key = "v" * rng.choice(sizes), rng.choice("aaaaab")
+    short, name = value[:64], f"m{rng.randrange(1500 if key == 'a' else 400)}"
+    growing = [
+        f"HSET h{key} {name} {value if key == 'a' else short}",
+        f"SADD s{key} {name[1:]}",
+        f"ZADD z{key} {rng.randrange(50)} {name}",
+        f"{rng.choice('LR')}PUSH l{key}" + f" {value}" * rng.choice([1, 1, 3]),
+        f"XADD x{key} MAXLEN ~ 900 * f {value}",
+        f"XREADGROUP GROUP g c{rng.randrange(3)} COUNT 2 STREAMS x{key} >",
+    ]
+    shrinking = [
+        f"HDEL h{key} {name} m{rng.randrange(400)}",
+        f"HPEXPIRE h{key} {HOUR_MS} FIELDS 1 {name}",
+        f"SPOP s{key}",
+        f"ZPOPMIN z{key}",
+        f"{rng.choice('LR')}POP l{key} {rng.choice([1, 1, 5])}",
+        f"LMOVE l{key} l{rng.choice('ab')} LEFT RIGHT",
+        f"LSET l{key} {rng.randrange(-3, 3)} {value}",
+        f"XAUTOCLAIM x{key} g c0 0 0 COUNT 2 JUSTID",
+    ]
+    return rng.choice(growing if rng.random() < (0.85 if is_growing else 0.15) else shrinking).split()
+
+
+@pytest.mark.slow
+def test_both_builds_give_large_collections_the_same_pages(new_cluster, old_bin):
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
+    new, old, _ = cluster.nodes
+    upgrade(cluster, new)
+    rng = random.Random(1)
+    old.pipeline(*(["XGROUP", "CREATE", key, "g", 0, "MKSTREAM"] for key in ("xa", "xb")))
+    for is_growing in [True, True, False, False]:
+        old.pipeline(*(random_edit(rng, is_growing) for _ in range(8000)))
+        compare_contents(cluster)
+
+
 def all_entries(node):
     """Every key with its value and revision. A fast machine writes more than one reply holds."""
     entries, start = [], b""

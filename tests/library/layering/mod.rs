@@ -48,12 +48,12 @@ const PURE: [&str; 10] = [
     "proxy",
 ];
 
-/// The modules of std that a pure module must not name, each with its exempt value types.
+/// The modules of std that a pure module must not name, each with its exempt items.
 const OUTSIDE: [(&str, &[&str]); 5] = [
     ("net", &["SocketAddr", "SocketAddrV4", "SocketAddrV6", "IpAddr", "Ipv4Addr", "Ipv6Addr"]),
     ("fs", &[]),
     ("time", &["Duration"]),
-    ("thread", &[]),
+    ("thread", &["panicking"]),
     ("env", &[]),
 ];
 

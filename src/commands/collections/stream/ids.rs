@@ -13,11 +13,12 @@ pub type Id = u128;
 #[inline]
 pub fn format_id(id: Id) -> String {
     // An ID from the clock fits, so the text is not moved as it grows.
-    let mut text = String::with_capacity(24);
-    let mut digits = NumBuffer::new();
-    text.push_str(((id >> 64) as u64).format_into(&mut digits));
-    text.push('-');
-    text.push_str((id as u64).format_into(&mut digits));
+    let (mut high, mut low) = (NumBuffer::new(), NumBuffer::new());
+    let parts =
+        [((id >> 64) as u64).format_into(&mut high), "-", (id as u64).format_into(&mut low)];
+    // With the exact capacity, it becomes a reply without another allocation.
+    let mut text = String::with_capacity(parts[0].len() + 1 + parts[2].len());
+    text.extend(parts);
     text
 }
 

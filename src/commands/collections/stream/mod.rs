@@ -6,6 +6,9 @@ pub mod reading;
 use crate::Kind::Stream;
 use crate::prelude::*;
 
+const APPROXIMATE: &str = "`~` trims once the surplus reaches 100 entries, about 4 KiB or a tenth of \
+                           the stream, and then removes all of it, up to its LIMIT.";
+
 pub(crate) const COMMANDS: &[Spec] = &[
     Spec::new("xadd", -5, Write(212, SET_3))
         .of(Stream)
@@ -18,7 +21,8 @@ pub(crate) const COMMANDS: &[Spec] = &[
              ...]",
             "Append an entry",
             "Its ID, or nil.",
-        ).since("5.0.0"),
+        )
+        .differs(APPROXIMATE).since("5.0.0"),
     Spec::new("xtrim", -4, Write(213, SET_3))
         .of(Stream)
         .keys(Keys::REMOVES)
@@ -27,7 +31,7 @@ pub(crate) const COMMANDS: &[Spec] = &[
             "Remove the oldest entries",
             "The number removed.",
         )
-        .differs("`~` trims exactly, up to its LIMIT.").since("5.0.0"),
+        .differs(APPROXIMATE).since("5.0.0"),
     Spec::new("xdel", -3, Write(214, SET_3))
         .of(Stream)
         .with(&[Flags::FAST])

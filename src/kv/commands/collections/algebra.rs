@@ -70,7 +70,7 @@ struct Progress {
     /// In a merge: the next member of each set, with the set's number and the member's rank.
     cursors: BTreeSet<(Vec<u8>, usize, usize)>,
     /// The ordered keys of a sorted result that is to be returned.
-    sorted: BTreeSet<Vec<u8>>,
+    sorted: BTreeSet<members::Key>,
     /// The last members of a stored set, which are not in it yet.
     tail: Run,
 }
@@ -126,7 +126,7 @@ impl Source {
 
 struct Plan<'a> {
     operation: Operation,
-    /// Each key is opened once, because that copies its root.
+    /// Each key is opened once.
     sets: Vec<Open<'a>>,
     /// For each of the sets that has an order, its ranks in that order. They are read in it, so
     /// that the result has Redis's order.
@@ -342,11 +342,11 @@ fn combine(
     // Redis builds a union or a difference as a new set, which sorts its leading integers. A stored
     // intersection has the order of the smallest set, unless only integers remain.
     let sorts_integers = operation != Intersection && is_small(&plan.sets);
-    let first_order = plan.sources.first().map(|source| &plan.sets[source.set].order);
+    let first_order = plan.sources.first().map(|source| plan.sets[source.set].order);
     let copies_order = (kind, operation, stores) == (Set, Intersection, true)
-        && matches!(first_order, Some(Order::Positions(_)));
+        && first_order == Some(Order::Positions);
     if copies_order && !call.job.is_resumed {
-        target.order = Order::Positions(Vec::new());
+        target.order = Order::Positions;
     }
     // The steps after the inputs output a sorted result.
     let count = call.steps(&mut target, 0..usize::MAX, |call, target, step| {
@@ -399,7 +399,7 @@ fn combine(
         target.order = Order::Numeric;
     }
     if stores {
-        call.save(&target, call.spec.name);
+        call.save(&mut target, call.spec.name);
     }
     Ok(if stores || counts {
         Reply::count(count)

@@ -10,6 +10,7 @@ use super::field_expiry::{BAD_COUNT, Since};
 use super::{field_expiry, members};
 use crate::commands::first_ttl::admit_field_deadline;
 use crate::dispatch::prelude::*;
+use crate::state::collection::Saving;
 
 pub(crate) const HANDLERS: &[Handler] = &[
     Handler::data("hgetdel", get_and_delete),
@@ -131,7 +132,7 @@ fn get(call: &mut Call<'_>, mut hash: Open<'_>, names: ArgSlice<'_>, expiry: Exp
         }
         Ok(())
     })?;
-    call.save(&hash, event(expiry));
+    call.save(&mut hash, event(expiry));
     Ok(call.job.out.array())
 }
 
@@ -184,10 +185,10 @@ fn set(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if written > 0 {
         // Each event needs a revision, so the root is written once for each.
         hash.is_changed = true;
-        call.store_mut().set_root(hash.key, &hash.encode(), None);
+        hash.save(call.store_mut(), args[0], Saving::Change);
         call.store_mut().log_event(hash.key, Hash.event_class(), "hset");
         if let Expiry::At(_) | Expiry::Delete = expiry {
-            call.save(&hash, event(expiry));
+            call.save(&mut hash, event(expiry));
         }
     }
     Ok(Reply::count(written))

@@ -131,7 +131,7 @@ fn expire(call: &mut Call<'_>, args: Args<'_>, unit: Unit, since: Since) -> Outc
             CHANGED
         }
     })?;
-    call.save(&hash, if is_past { "hdel" } else { "hexpire" });
+    call.save(&mut hash, if is_past { "hdel" } else { "hexpire" });
     Ok(reply)
 }
 
@@ -141,7 +141,7 @@ fn persist(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let reply = each_field(call, &mut hash, names, |call, hash, key, _| {
         hash.set_field_deadline(call.store_mut(), key, None).map_or(NO_TTL, |_| CHANGED)
     })?;
-    call.save(&hash, "hpersist");
+    call.save(&mut hash, "hpersist");
     Ok(reply)
 }
 

@@ -34,7 +34,7 @@ fn set(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let added = call.change_each(&mut hash, pairs, |store, hash, [field, value]| {
         hash.put_field(store, &members::key(field), value)
     })?;
-    call.save(&hash, "hset");
+    call.save(&mut hash, "hset");
     Ok(Reply::count(added))
 }
 
@@ -89,7 +89,7 @@ fn update<T: ToString>(
         (cursor, _) = hash.locate(call.store(), &field);
     }
     hash.put_at(call.store_mut(), &cursor, (&field, new.to_string().as_bytes()));
-    call.save(&hash, call.spec.name);
+    call.save(&mut hash, call.spec.name);
     Ok(new)
 }
 

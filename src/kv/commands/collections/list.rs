@@ -40,9 +40,9 @@ fn put(store: &mut Store, list: &mut Collection, end: End, element: &[u8]) {
     list.insert_at(store, if end == Right { list.count() } else { 0 }, (b"", element));
 }
 
-fn take(store: &mut Store, list: &mut Collection, end: End) -> Vec<u8> {
+fn take<T>(store: &mut Store, list: &mut Collection, end: End, read: impl FnOnce(&[u8]) -> T) -> T {
     let rank = if end == Right { list.count() - 1 } else { 0 };
-    list.take_at(store, rank, |(_, element)| element)
+    list.take_at(store, rank, |(_, element)| read(element))
 }
 
 fn push(call: &mut Call<'_>, args: Args<'_>, end: End) -> Outcome {
@@ -61,6 +61,10 @@ fn push_existing(call: &mut Call<'_>, args: Args<'_>, end: End) -> Outcome {
 
 fn push_all(call: &mut Call<'_>, list: &mut Open<'_>, elements: ArgSlice<'_>, end: End) -> Outcome {
     call.steps(list, 0..elements.len(), |call, list, at| {
+        if let [last] = elements[at..] {
+            put(call.store_mut(), list, end, last);
+            return Ok(());
+        }
         let entries = elements[at..].iter().map(|element| (&b""[..], *element));
         let run = Run::of(call.store(), entries, end == Left);
         call.job.left.start += run.count() - 1;
@@ -85,6 +89,11 @@ fn pop_first(
         // The order of edits decides the layout of pages, which is replicated state.
         let window = if call.store().command_set().edits_in_bulk() { 64 } else { 1 };
         let most = window.min(call.job.left.len() + 1);
+        if most == 1 {
+            take(call.executor.store_mut(), list, end, |element| call.job.out.bulk(element));
+            call.stop_if(call.job.out.is_full());
+            return Ok(());
+        }
         let (mut taken, (store, out)) = (0, call.io());
         while taken < most && (taken == 0 || !out.is_full()) {
             let rank = if end == Right { list.count() - 1 - taken } else { taken };
@@ -97,7 +106,7 @@ fn pop_first(
         call.stop_if(call.job.out.is_full());
         Ok(())
     })?;
-    call.save(&list, end.pop_event());
+    call.save(&mut list, end.pop_event());
     Ok(Some(Reply::bulk(list.key)))
 }
 
@@ -137,11 +146,11 @@ fn transfer(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
     let Some(mut source) = first_non_empty(call, &args[..1], List)? else { return Ok(Reply::Nil) };
     let mut other = call.open(args[1], List)?;
-    let element = take(call.store_mut(), &mut source, from);
+    let element = take(call.store_mut(), &mut source, from, <[u8]>::to_vec);
     let destination = if args[0] == args[1] { &mut source } else { &mut other };
     put(call.store_mut(), destination, to, &element);
     call.save(destination, to.push_event());
-    call.save(&source, from.pop_event());
+    call.save(&mut source, from.pop_event());
     Ok(Reply::Bulk(element.into()))
 }
 
@@ -162,7 +171,7 @@ fn set(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let rank = rank_of(&list, args[1])?.ok_or("ERR index out of range")?;
     list.remove_at(call.store_mut(), rank, 1);
     list.insert_at(call.store_mut(), rank, (b"", args[2]));
-    call.save(&list, "lset");
+    call.save(&mut list, "lset");
     Ok(Reply::OK)
 }
 
@@ -185,7 +194,7 @@ fn trim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     })?;
     // As in Redis, it counts as a change even if it removes nothing.
     list.is_changed |= length > 0 && call.store().command_set().counts_changes_like_redis();
-    call.save(&list, "ltrim");
+    call.save(&mut list, "ltrim");
     Ok(Reply::OK)
 }
 
@@ -212,7 +221,7 @@ fn remove(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         }
         Ok(())
     })?;
-    call.save(&list, "lrem");
+    call.save(&mut list, "lrem");
     Ok(Reply::count(removed))
 }
 
@@ -227,7 +236,7 @@ fn insert(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     })?;
     let Some(rank) = pivot else { return Ok(Reply::Integer(-i64::from(list.count() > 0))) };
     list.insert_at(call.store_mut(), rank + usize::from(is_after), (b"", args[3]));
-    call.save(&list, "linsert");
+    call.save(&mut list, "linsert");
     Ok(Reply::count(list.count()))
 }
 

@@ -84,7 +84,7 @@ pub(crate) fn remove(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome
         Kind::SortedSet => sorted_set::remove(store, tree, name),
         _ => tree.remove_field(store, &key(name)),
     })?;
-    call.save(&tree, call.spec.name);
+    call.save(&mut tree, call.spec.name);
     Ok(Reply::count(removed))
 }
 

@@ -28,7 +28,8 @@ const PREVIEW_ROWS: usize = 100;
 const PREVIEW_BYTES: usize = 64 * 1024;
 
 fn peek(store: &Store, key: &[u8]) -> Option<Collection> {
-    store.root(key).map(Collection::decode)
+    let root = store.has_collections().then(|| store.find_root(&store.locate(key)))??;
+    Some(Collection::open(root))
 }
 
 /// The ranks of the entries that are the collection's elements, in their order.

@@ -31,7 +31,7 @@ fn insert(call: &mut Call<'_>, args: ArgSlice<'_>) -> Outcome {
         set.put(store, &members::key(member), b"")
     })?;
     set.is_changed = added > 0;
-    call.save(&set, "sadd");
+    call.save(&mut set, "sadd");
     Ok(Reply::count(added))
 }
 
@@ -61,7 +61,7 @@ fn pop(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         call.stop_if(call.job.out.is_full());
         Ok(())
     })?;
-    call.save(&set, "spop");
+    call.save(&mut set, "spop");
     Ok(if count.is_some() { call.job.out.set() } else { call.job.out.single() })
 }
 
@@ -74,7 +74,7 @@ fn transfer(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let is_member = source.get(call.store(), &member).is_some();
     if is_member && args[0] != args[1] {
         source.remove(call.store_mut(), &member);
-        call.save(&source, "srem");
+        call.save(&mut source, "srem");
         insert(call, &args[1..])?;
     }
     Ok(Reply::Integer(is_member.into()))

@@ -170,6 +170,6 @@ fn sort(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if options.destination.is_none() {
         return Ok(call.job.out.array());
     }
-    call.save(&target, "sortstore");
+    call.save(&mut target, "sortstore");
     Ok(Reply::count(target.count()))
 }

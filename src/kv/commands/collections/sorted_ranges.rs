@@ -202,7 +202,7 @@ fn store_range(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         sorted_set::insert(call.executor.store_mut(), target, &mut call.job.batch, split(&key));
         Ok(())
     })?;
-    call.save(&target, "zrangestore");
+    call.save(&mut target, "zrangestore");
     Ok(Reply::count(members::count(&target)))
 }
 
@@ -224,6 +224,6 @@ fn remove(call: &mut Call<'_>, args: Args<'_>, by: By) -> Outcome {
         call.job.left.start += removed - 1;
         Ok(())
     })?;
-    call.save(&set, call.spec.name);
+    call.save(&mut set, call.spec.name);
     Ok(Reply::count(removed))
 }

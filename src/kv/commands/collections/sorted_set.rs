@@ -51,11 +51,12 @@ pub(super) fn decode(bytes: &[u8]) -> f64 {
 }
 
 /// The key of a member's entry in the second half.
-pub(super) fn ordered_key(ordinal: u64, member: &[u8]) -> Vec<u8> {
-    let mut key = Vec::with_capacity(1 + size_of::<u64>() + member.len());
-    key.push(ORDERED);
-    key.extend_from_slice(&ordinal.to_be_bytes());
-    key.extend_from_slice(member);
+#[inline]
+pub(super) fn ordered_key(ordinal: u64, member: &[u8]) -> members::Key {
+    let mut start = [ORDERED; 1 + size_of::<u64>()];
+    start[1..].copy_from_slice(&ordinal.to_be_bytes());
+    let mut key = members::Key::inline(start);
+    key.extend_from_slice_copy(member);
     key
 }
 
@@ -117,8 +118,8 @@ pub(super) fn remove(store: &mut Store, set: &mut Collection, member: &[u8]) -> 
 }
 
 /// Removes the member whose ordered entry has this rank in the tree, and returns that entry's key.
-fn take(store: &mut Store, set: &mut Collection, rank: usize) -> Vec<u8> {
-    let key = set.take_at(store, rank, |(key, _)| key);
+fn take(store: &mut Store, set: &mut Collection, rank: usize) -> members::Key {
+    let key = set.take_at(store, rank, |(key, _)| members::Key::from(key));
     set.remove(store, &members::key(split(&key).0));
     key
 }
@@ -197,7 +198,7 @@ fn add_members(call: &mut Call<'_>, args: ArgSlice<'_>) -> Outcome {
         call.job.total += usize::from(changed.is_some_and(|old| counts_changes || old.is_none()));
         Ok(())
     })?;
-    call.save(&set, if increments { "zincr" } else { "zadd" });
+    call.save(&mut set, if increments { "zincr" } else { "zadd" });
     Ok(if increments {
         result.map_or(Reply::Nil, |score| call.job.out.double(score))
     } else {

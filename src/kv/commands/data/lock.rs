@@ -43,7 +43,7 @@ fn acquire(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 
 /// Whether no client holds the lock `key`. If the key has another type, an attempt gets an error.
 pub(crate) fn is_unheld(store: &Store, key: &[u8]) -> bool {
-    store.look_up_root(key) != Some(None)
+    !matches!(store.look_up_root(key), Some(None))
 }
 
 /// Whether this `ACQUIRE` would have to wait.

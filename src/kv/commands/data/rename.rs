@@ -181,7 +181,7 @@ fn copy_any(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let mut root = None;
     if let Some(kind) = store.root(from).map(kind_of) {
         let source = call.open(from, kind)?;
-        root = Some(copy_collection(call, &source)?.encode());
+        root = Some(copy_collection(call, &source)?.encode(call.store()));
     }
     let store = call.store_mut();
     let outer = store.enter(scope);

@@ -7,8 +7,8 @@ use raftkv_proto::reply::Reply;
 use super::builder::build;
 use super::run::Shared;
 use super::{budget, fail, values};
-use crate::dispatch::format_double;
-use crate::fiber::native::{Argument, Arguments, Native, Raise, Stack};
+use crate::dispatch::with_double;
+use crate::fiber::native::{Arguments, Native, Raise, Stack, StackValue};
 use crate::script::Halt;
 use crate::script::host::Request;
 
@@ -65,6 +65,7 @@ impl Native for IsPermitted {
     }
 }
 
+#[inline]
 fn encode(
     shared: &Shared,
     arguments: Arguments<'_>,
@@ -76,18 +77,20 @@ fn encode(
     let mut encoded = Vec::with_capacity(256);
     for argument in arguments.iter() {
         match argument {
-            Argument::String(text) => {
+            StackValue::String(text) => {
                 // As in `push_arg`, but with pauses.
-                encoded.extend((text.len() as u32).to_le_bytes());
+                encoded.extend_from_slice(&(text.len() as u32).to_le_bytes());
                 values::extend(&mut encoded, text)?;
             }
-            Argument::Number(number) => push_arg(&mut encoded, format_double(number).as_bytes()),
+            StackValue::Number(number) => {
+                with_double(number, |text| push_arg(&mut encoded, text.as_bytes()))
+            }
             _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
         }
         if encoded.len() > shared.budget_bytes.get() {
             return Err(budget::exceed(Halt::Effects));
         }
-        if encoded.len() > 64 * 1024 {
+        if encoded.len() > values::CHUNK_BYTES {
             budget::tick_for(shared)?;
         }
     }

@@ -7,6 +7,7 @@ mod calls;
 mod json;
 mod msgpack;
 mod random;
+mod reply;
 mod run;
 mod values;
 
@@ -20,7 +21,7 @@ use random::Random;
 use run::Shared;
 pub(crate) use run::{Event, Run, Ticket};
 
-use super::cache::SHA1;
+use super::cache::{Digest, SHA1};
 use super::host::{Role, Script};
 use super::{Halt, shebang};
 use crate::fiber::native;
@@ -52,7 +53,7 @@ struct Interpreter {
     /// The thread on which all scripts run.
     thread: Rc<mlua::Thread>,
     sandbox: Sandbox,
-    compiled: BTreeMap<String, Function>,
+    compiled: BTreeMap<Digest, Function>,
     compiled_bytes: usize,
     live_bytes: usize,
     has_hook: bool,
@@ -60,7 +61,7 @@ struct Interpreter {
 
 /// A [`Script`] that owns its data.
 struct Job {
-    digest: String,
+    digest: Digest,
     /// The function to call, if the code is a library.
     callee: Option<Vec<u8>>,
     is_loading: bool,
@@ -68,7 +69,6 @@ struct Job {
     function: Result<Function, Vec<u8>>,
     /// The number of keys, the number of all arguments, and their encoding.
     arguments: Option<(usize, u32, Vec<u8>)>,
-    is_resp3: bool,
     counts_steps: bool,
 }
 
@@ -110,6 +110,7 @@ fn compile(lua: &Lua, source: &[u8], globals: Table, is_library: bool) -> mlua::
 fn natives(lua: &Lua) -> mlua::Result<Table> {
     let native = lua.create_table_from([
         ("take_arguments", native::function::<calls::TakeArguments>(lua)?),
+        ("set_reply", native::function::<reply::SetReply>(lua)?),
         ("call", native::function::<calls::Call<true>>(lua)?),
         ("pcall", native::function::<calls::Call<false>>(lua)?),
         ("is_permitted", native::function::<calls::IsPermitted>(lua)?),
@@ -193,7 +194,10 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
         "clock",
         lua.create_function(|_, ()| Ok(Shared::current().time.get().as_secs_f64()))?,
     )?;
-    native.set("digest", lua.create_function(|_, ()| Ok(Shared::current().digest.take()))?)?;
+    native.set(
+        "digest",
+        lua.create_function(|lua, ()| lua.create_string(Shared::current().digest.take()))?,
+    )?;
     native.set("null", Value::NULL)?;
     native.set("flags", lua.create_table_from(shebang::FLAGS.map(|name| (name, true)))?)?;
     native.set("name_bytes", shebang::NAME_BYTES)?;
@@ -232,14 +236,13 @@ impl Interpreter {
             _ => self.compiled.get(program.digest),
         };
         Job {
-            digest: program.digest.to_owned(),
+            digest: program.digest.into(),
             callee: if let Role::Function(name) = program.role { Some(name.into()) } else { None },
             is_loading: matches!(program.role, Role::Libraries),
             function: compiled.cloned().ok_or_else(|| program.body.to_vec()),
             arguments: program
                 .arguments
                 .map(|(keys, args)| (keys, args.len() as u32, args.encoded().to_vec())),
-            is_resp3: script.is_resp3,
             counts_steps: script.counts_steps,
         }
     }
@@ -249,11 +252,11 @@ impl Interpreter {
         let shared = Shared::current();
         // An abandoned script leaves its garbage to the next one.
         self.release_garbage();
-        let result = self.function(&job).map(|function| {
+        let result = self.function(&mut job).map(|function| {
             let (used, limit) = (self.lua.used_memory(), shared.memory_bytes.get());
             shared.heap_limit.set(used + limit);
             shared.collect_at.set(used + limit / 4);
-            let result = self.call(&mut job, function);
+            let result = self.call(&shared, &mut job, function);
             self.lua.set_memory_limit(0).expect("the allocator is mlua's");
             result.unwrap_or_else(|e| values::error(format!("ERR {}", message(&e)).as_bytes()))
         });
@@ -263,6 +266,7 @@ impl Interpreter {
         result
     }
 
+    #[inline]
     fn release_garbage(&mut self) {
         if self.lua.used_memory() > 3 * self.live_bytes + GARBAGE_BYTES {
             // Each cycle halves Lua's string table and its concatenation buffer.
@@ -274,14 +278,14 @@ impl Interpreter {
         }
     }
 
-    fn function(&mut self, job: &Job) -> Result<Function, String> {
-        let source = match &job.function {
-            Ok(function) => return Ok(function.clone()),
+    fn function(&mut self, job: &mut Job) -> Result<Function, String> {
+        let source = match std::mem::replace(&mut job.function, Err(Vec::new())) {
+            Ok(function) => return Ok(function),
             Err(source) => source,
         };
         let is_library = job.callee.is_some();
         let globals = self.sandbox.environments[usize::from(is_library)].clone();
-        let function = compile(&self.lua, source, globals, is_library).map_err(|error| {
+        let function = compile(&self.lua, &source, globals, is_library).map_err(|error| {
             format!("ERR Error compiling script (new function): {}", message(&error))
         })?;
         if self.compiled_bytes > COMPILED_BYTES {
@@ -293,33 +297,26 @@ impl Interpreter {
         Ok(function)
     }
 
-    fn call(&mut self, job: &mut Job, function: Function) -> mlua::Result<Reply> {
+    fn call(&mut self, shared: &Shared, job: &mut Job, function: Function) -> mlua::Result<Reply> {
         let Some(arguments) = job.arguments.take() else {
-            return Ok(Reply::bulk(job.digest.as_bytes()));
+            return Ok(Reply::bulk(&job.digest));
         };
         if !std::mem::replace(&mut self.has_hook, true) || job.counts_steps {
             native::set_hook::<budget::Hook>(&self.thread, HOOK_INSTRUCTIONS);
         }
-        let shared = Shared::current();
         shared.arguments.set(arguments);
         shared.digest.set(std::mem::take(&mut job.digest));
         let callee = job.callee.as_ref().map(|name| self.lua.create_string(name)).transpose()?;
         self.lua.set_memory_limit(shared.heap_limit.get())?;
-        let result: Value = match callee {
-            _ if job.is_loading => function.call(())?,
-            Some(name) => self.sandbox.run_function.call((function, name))?,
-            None => self.sandbox.run_script.call(function)?,
-        };
-        self.lua.set_memory_limit(0)?;
-        if job.is_loading {
-            return values::registrations(&result, shared.budget_bytes.get());
+        match callee {
+            _ if job.is_loading => {
+                let result = function.call(())?;
+                self.lua.set_memory_limit(0)?;
+                return values::registrations(&result, shared.budget_bytes.get());
+            }
+            Some(name) => self.sandbox.run_function.call::<()>((function, name))?,
+            None => self.sandbox.run_script.call::<()>(function)?,
         }
-        values::Encoder {
-            is_resp3: job.is_resp3,
-            has_resp3_booleans: shared.is_resp3.get(),
-            budget_bytes: shared.budget_bytes.get(),
-            out: Vec::new(),
-        }
-        .finish(&result)
+        Ok(shared.reply.take().expect("the sandbox sets the reply or fails"))
     }
 }

@@ -9,7 +9,7 @@ use rmp::{Marker, encode as write};
 use super::builder::{Builder, build};
 use super::json::format_general;
 use super::{STACK_VALUES, budget, fail, values};
-use crate::fiber::native::{Argument, Arguments, Native, Raise, Stack};
+use crate::fiber::native::{Arguments, Native, Raise, Stack, StackValue};
 
 /// Deeper tables are encoded as nil, which also ends cycles.
 const ENCODE_DEPTH: usize = 16;
@@ -61,17 +61,17 @@ impl<const IN_PART: bool> Native for Decode<IN_PART> {
     ) -> std::result::Result<(), Raise> {
         let size = |position| match arguments.get(position) {
             _ if !IN_PART => Ok(None),
-            Argument::Nil => Ok(None),
-            Argument::Number(number) if number > -1.0 => Ok(Some(number as usize)),
+            StackValue::Nil => Ok(None),
+            StackValue::Number(number) if number > -1.0 => Ok(Some(number as usize)),
             _ => fail("the offset and the limit must be numbers, 0 or above"),
         };
         build(lua, stack, |builder| {
             let bytes = match arguments.get(0) {
-                Argument::String(bytes) => Cow::Borrowed(bytes),
-                Argument::Number(number) if number.is_finite() => {
+                StackValue::String(bytes) => Cow::Borrowed(bytes),
+                StackValue::Number(number) if number.is_finite() => {
                     format_general(number, 14).into_bytes().into()
                 }
-                Argument::Number(number) => number.to_string().to_lowercase().into_bytes().into(),
+                StackValue::Number(number) => number.to_string().to_lowercase().into_bytes().into(),
                 _ => return fail("bad argument #1 to 'unpack' (string expected)"),
             };
             let (limit, offset) = (size(1)?, size(2)?);

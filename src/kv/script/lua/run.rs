@@ -16,6 +16,7 @@ use crate::fiber;
 use crate::fiber::Fiber;
 use crate::rng::Rng;
 use crate::script::Halt;
+use crate::script::cache::Digest;
 use crate::script::host::{Request, Script};
 
 /// Why a script has suspended.
@@ -44,7 +45,10 @@ pub(super) struct Shared {
     /// The number of keys, the number of all arguments, and their encoding, until Lua takes them.
     pub(crate) arguments: Cell<(usize, u32, Vec<u8>)>,
     /// The script's digest, for the text of an error.
-    pub(crate) digest: Cell<String>,
+    pub(crate) digest: Cell<Digest>,
+    /// The script's result, once it has ended.
+    pub(crate) reply: Cell<Option<Reply>>,
+    pub(crate) is_client_resp3: bool,
     /// For `os.clock`.
     pub(crate) time: Cell<Duration>,
     /// The limit on what this script allocates.
@@ -63,7 +67,8 @@ thread_local! {
     /// Of the run that was resumed last.
     static CURRENT: RefCell<Rc<Shared>> = RefCell::default();
     /// A node needs one interpreter. The simulator runs many nodes on a thread.
-    static IDLE: RefCell<Vec<Interpreter>> = const { RefCell::new(Vec::new()) };
+    #[expect(clippy::vec_box, reason = "each run moves its interpreter several times")]
+    static IDLE: RefCell<Vec<Box<Interpreter>>> = const { RefCell::new(Vec::new()) };
     /// The last ticket's number, and the runs that wait for another turn.
     static PARKED: RefCell<(u64, BTreeMap<u64, Run>)> = RefCell::default();
     /// Stopped runs that would have taken too long to end at once. The next run ends them.
@@ -74,10 +79,12 @@ thread_local! {
 const ABANDON_RESUMES: usize = 64;
 
 impl Shared {
+    #[inline]
     pub(crate) fn current() -> Rc<Shared> {
         CURRENT.with_borrow(Rc::clone)
     }
 
+    #[inline(always)]
     pub(crate) fn report(&self, event: Event) {
         self.event.set(Some(event));
         fiber::suspend();
@@ -88,6 +95,7 @@ impl Shared {
         if self.is_stopped.get() { fail("the script was stopped") } else { Ok(()) }
     }
 
+    #[inline(always)]
     pub(crate) fn call(&self, request: Request) -> mlua::Result<Reply> {
         self.check()?;
         self.report(Event::Call(request));
@@ -97,7 +105,7 @@ impl Shared {
 }
 
 pub(crate) struct Run {
-    fiber: Fiber<(Interpreter, Result<Reply, String>)>,
+    fiber: Fiber<(Box<Interpreter>, Result<Reply, String>)>,
     shared: Rc<Shared>,
     thread: Rc<mlua::Thread>,
     /// Whether it last suspended in Lua's runtime, which does not check whether it is stopped.
@@ -110,8 +118,9 @@ impl Run {
     pub(crate) fn new(script: &Script<'_>) -> Run {
         let mut interpreter = IDLE
             .with_borrow_mut(Vec::pop)
-            .unwrap_or_else(|| Interpreter::new().expect("the sandbox loads"));
+            .unwrap_or_else(|| Box::new(Interpreter::new().expect("the sandbox loads")));
         let shared = Rc::new(Shared {
+            is_client_resp3: script.is_resp3,
             memory_bytes: script.memory_bytes.into(),
             budget_bytes: script.budget_bytes.into(),
             random: Some(Random::Unseeded(Rng::new(script.seed))).into(),
@@ -126,6 +135,7 @@ impl Run {
     }
 
     /// `time` is what the command's scripts have used so far.
+    #[inline]
     pub(crate) fn resume(&mut self, time: Duration) -> Event {
         if let Some(earlier) = self.earlier.last_mut() {
             if matches!(earlier.resume(Duration::ZERO), Event::Done(_)) {
@@ -134,7 +144,9 @@ impl Run {
             return Event::Pause;
         }
         self.shared.time.set(time);
-        CURRENT.set(Rc::clone(&self.shared));
+        if !CURRENT.with_borrow(|current| Rc::ptr_eq(current, &self.shared)) {
+            CURRENT.set(Rc::clone(&self.shared));
+        }
         if self.is_paused && self.shared.is_stopped.get() {
             fiber::interrupt(&self.thread, true);
         }
@@ -154,6 +166,7 @@ impl Run {
         }
     }
 
+    #[inline]
     pub(crate) fn answer(&self, answer: Reply) {
         self.shared.answer.set(Some(answer));
     }

@@ -191,16 +191,16 @@ local function json_setting(rule, given, position, name)
   error("bad argument #" .. position .. " to '" .. name .. "' (" .. problem .. ")", 3)
 end
 
--- Returns an instance, and a function that restores its default settings.
-local function new_cjson()
-  local cjson, changed = { null = native.null, _NAME = "cjson", _VERSION = "2.1.0" }, nil
-  function cjson.new() return (new_cjson()) end
+-- Returns an instance. `state.changed` has its settings, unless they are the defaults.
+local function new_cjson(state)
+  local cjson = { null = native.null, _NAME = "cjson", _VERSION = "2.1.0" }
+  function cjson.new() return new_cjson({}) end
   for name, convert in pairs({ encode = native.json_encode, decode = native.json_decode }) do
     cjson[name] = function(...)
       if select("#", ...) ~= 1 then
         error("bad argument #1 to '" .. name .. "' (expected 1 argument)", 2)
       end
-      return convert((...), changed)
+      return convert((...), state.changed)
     end
   end
   for name, rules in pairs(JSON_SETTINGS) do
@@ -208,7 +208,8 @@ local function new_cjson()
       if select("#", ...) > #rules then
         error("bad argument #" .. #rules + 1 .. " to '" .. name .. "' (found too many arguments)", 2)
       end
-      changed = changed or {}
+      local changed = state.changed or {}
+      state.changed = changed
       local values = changed[name] or {}
       for position, rule in ipairs(rules) do
         local given = select(position, ...)
@@ -219,10 +220,11 @@ local function new_cjson()
       return unpack(values)
     end
   end
-  return cjson, function() changed = nil end
+  return cjson
 end
 
-local cjson, reset_cjson = new_cjson()
+local json_state = {}
+local cjson = new_cjson(json_state)
 
 local cmsgpack = { pack = native.msgpack_encode, unpack = native.msgpack_decode }
 
@@ -273,15 +275,16 @@ local function describe(problem)
   return type(rawget(problem, "err")) == "string" and problem.err or "ERR unknown error"
 end
 
+local set_reply = native.set_reply
+
 -- `name` is that of a library function, or nil for a script.
 local function run(body, name)
-  line, callee = nil, nil
-  reset_cjson()
+  line, callee, json_state.changed = nil, nil, nil
   local ok, result = xpcall(body, note_line)
   globals.KEYS, globals.ARGV, callee = false, false, nil
-  if ok then return result end
+  if ok then return set_reply(result) end
   local place = name and name .. ", on @user_function:" or native.digest() .. ", on @user_script:"
-  return { err = describe(result) .. " script: " .. place .. (line or 1) .. "." }
+  return set_reply({ err = describe(result) .. " script: " .. place .. (line or 1) .. "." })
 end
 
 local take_arguments = native.take_arguments

@@ -14,6 +14,7 @@ use raftkv_base::limits::scaled;
 use super::Collection;
 use super::edit::{Cursor, RUN_BYTES, Run};
 use super::node::{At, Entries, NODE_BYTES, Pair, head_of, is_less, push_entry, skip_keys_below};
+use super::splice::Parts;
 use crate::state::store::Store;
 
 /// The first few changes are made at once, because sorting them would cost more than it saves.
@@ -104,7 +105,7 @@ impl Pending {
             store.work().add(limits::PASSED_WORK);
             self.applied += 1;
         }
-        tree.replace(store, &cursor, run);
+        tree.replace(store, &cursor, Parts::of(&run.encoded), run.count);
     }
 }
 

@@ -12,22 +12,24 @@ use raftkv_base::limits;
 use smallvec::SmallVec;
 
 use super::node::{
-    At, COUNT_BYTES, Child, Entries, Pair, child, push_child, push_entry, skip_entries, start_of,
+    At, COUNT_BYTES, Child, Entries, NODE_BYTES, Pair, child, push_child, push_entry, skip_entries,
+    start_of,
 };
+use super::splice::{Lengths, Parts};
 use super::split::{Fill, is_oversized, page_size, separator};
 use super::{Collection, Leaf, node_in};
+use crate::engine::slab::Span;
 use crate::state::fields::is_member_key;
 use crate::state::order::Order;
-use crate::state::store::{Page, PageKey, Store};
+use crate::state::store::{PageKey, Store};
 
-/// From command set 5, a root that is a leaf is never larger, because every command copies the
-/// root.
+/// From command set 5, a root that is a leaf is never larger, because most edits copy it.
 pub(super) const ROOT_ENTRY_BYTES: usize = 8 * 1024;
 /// A [`Run`] ends once it has this size.
 pub(super) const RUN_BYTES: usize = 4 * 1024;
 /// From command set 5, the leaves at the ends of a large collection can have this much padding. A
 /// queue edits them all the time, and a page that changes its size must move.
-pub(super) const END_PADDING_BYTES: usize = u8::MAX as usize;
+const END_PADDING_BYTES: usize = u8::MAX as usize;
 /// Capacity reserved for an entry's two lengths.
 const LENGTHS_CAPACITY: usize = 8;
 /// The height up to which a cursor needs no allocation. It suffices for about a million entries.
@@ -41,13 +43,6 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    #[inline]
-    fn single(entry: Pair<'_>) -> Run {
-        let mut encoded = Vec::with_capacity(LENGTHS_CAPACITY + entry.0.len() + entry.1.len());
-        push_entry(&mut encoded, entry);
-        Run { encoded, count: 1 }
-    }
-
     /// Takes the first few of `entries`, and reverses their order if `is_reverse`.
     pub(crate) fn of<'a>(
         store: &Store,
@@ -92,7 +87,7 @@ impl Run {
 /// A page on the way from the root to a leaf, and its entry in the node above.
 #[derive(Clone, Copy)]
 struct Step {
-    page: Page,
+    page: Span,
     child: Child,
 }
 
@@ -112,7 +107,7 @@ pub(crate) struct Cursor {
 
 impl Cursor {
     /// Moves to a position in the leaf at the end of the path, and returns the rest of that leaf.
-    #[inline]
+    #[inline(always)]
     fn enter<'a>(&mut self, leaf: Leaf<'a>, at: At<'_>) -> Entries<'a> {
         let (offset, before) = at.in_leaf(leaf.node, leaf.count);
         (self.old, self.rank) = (offset..offset, leaf.start.rank + before);
@@ -128,7 +123,7 @@ impl Cursor {
 
     /// If the first of the following entries has `key`, moves it from `rest` under the cursor, and
     /// returns its value.
-    #[inline]
+    #[inline(always)]
     pub(super) fn cover_key<'a>(&mut self, rest: &mut Entries<'a>, key: &[u8]) -> Option<&'a [u8]> {
         let mut later = *rest;
         let (_, value) = later.next().filter(|(found, _)| *found == key)?;
@@ -144,7 +139,7 @@ enum Change {
     /// The count of one child, at this offset.
     Count(usize, [u8; COUNT_BYTES]),
     /// These bytes are replaced by other entries.
-    Entries(Range<usize>, Vec<u8>),
+    Entries(Range<usize>),
 }
 
 /// The size of the page for a leaf at the end of a collection, whose page has `stored_bytes` now.
@@ -156,45 +151,16 @@ fn end_page_size(node_bytes: usize, stored_bytes: usize) -> usize {
     }
 }
 
-/// Pads a node to a page of this size.
-fn padded(mut node: Vec<u8>, size: usize) -> Vec<u8> {
-    let padding = u8::try_from(size - node.len()).expect("the padding's length fits a byte");
-    node.resize(size, padding);
-    node
-}
-
-/// A copy of `node` with `old` replaced, and with capacity for padding.
-fn spliced(node: &[u8], old: Range<usize>, new: &[u8]) -> Vec<u8> {
-    let mut copy = Vec::with_capacity(node.len() - old.len() + new.len() + END_PADDING_BYTES);
-    for part in [&node[..old.start], new, &node[old.end..]] {
-        copy.extend_from_slice(part);
-    }
-    copy
-}
-
-/// Like [`spliced`], but in place.
-fn splice(node: &mut Vec<u8>, old: Range<usize>, new: &[u8]) {
-    let (length, end) = (node.len(), old.start + new.len());
-    node.resize(length.max(length + new.len() - old.len()), 0);
-    node.copy_within(old.end..length, end);
-    node[old.start..end].copy_from_slice(new);
-    node.truncate(length + new.len() - old.len());
-}
-
-/// Like [`spliced`], but builds the result in the memory of `new` if that is large.
-fn merged(node: &[u8], old: Range<usize>, mut new: Vec<u8>) -> Vec<u8> {
-    if new.len() <= ROOT_ENTRY_BYTES {
-        return spliced(node, old, &new);
-    }
-    new.reserve_exact(node.len() - old.len() + END_PADDING_BYTES);
-    splice(&mut new, 0..0, &node[..old.start]);
-    new.extend_from_slice(&node[old.end..]);
-    new
+/// Pads the node that starts a page.
+#[inline]
+fn pad(page: &mut [u8], node_bytes: usize) {
+    let padding = &mut page[node_bytes..];
+    padding.fill(u8::try_from(padding.len()).expect("the padding's length fits a byte"));
 }
 
 impl Collection {
     /// Points an empty cursor at a position, and returns the rest of its leaf.
-    #[inline]
+    #[inline(always)]
     pub(super) fn point<'a>(
         &'a self,
         store: &'a Store,
@@ -211,7 +177,7 @@ impl Collection {
     }
 
     /// A cursor for [`Collection::put_at`], and the value of `key`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn locate<'a>(&'a self, store: &'a Store, key: &[u8]) -> (Cursor, Option<&'a [u8]>) {
         let mut cursor = Cursor::default();
         let mut rest = self.point(store, &mut cursor, At::Key(key));
@@ -242,65 +208,71 @@ impl Collection {
         {
             self.order = Order::new(self.kind);
         }
-        self.replace(store, cursor, Run::single(entry));
+        self.replace_with(store, cursor, entry);
         if self.order.is_kept() && is_member_key(entry.0) {
-            let (order, count) = (std::mem::take(&mut self.order), self.stored_fields());
-            let members = (count, self.iter(store, 0..count, false));
-            let new_rank = (cursor.removed == 0).then_some(cursor.rank);
-            self.order = order.after_put(self.kind, entry, new_rank, members);
+            self.order_after_put(store, entry, (cursor.removed == 0).then_some(cursor.rank));
         }
     }
 
-    /// Inserts an entry with a new key into a stream, and returns its rank. It tries the last leaf
-    /// first, which it reaches without comparing keys.
-    pub(crate) fn insert(&mut self, store: &mut Store, entry: Pair<'_>) -> usize {
+    /// Inserts an entry with a new key into a stream, and returns its rank. No key lies between that
+    /// one and `limit`, which is faster to compare. It tries the last leaf first, which it reaches
+    /// without comparing keys.
+    pub(crate) fn insert(&mut self, store: &mut Store, entry: Pair<'_>, limit: &[u8]) -> usize {
         debug_assert!(!self.order.is_kept(), "only `put` maintains an order");
         let mut cursor = Cursor::default();
         let last = self.trace(store, &mut cursor, &mut At::Rank(self.count));
-        let mut rest = cursor.enter(last, At::Key(entry.0));
+        cursor.enter(last, At::Key(limit));
         if cursor.old.start == 0 {
             cursor.path.clear();
-            rest = self.point(store, &mut cursor, At::Key(entry.0));
+            let leaf = self.trace(store, &mut cursor, &mut At::Key(entry.0));
+            cursor.enter(leaf, At::Key(limit));
         }
-        cursor.cover_key(&mut rest, entry.0);
-        self.replace(store, &cursor, Run::single(entry));
+        self.replace_with(store, &cursor, entry);
         cursor.rank
     }
 
     /// Removes an entry. Returns whether it existed.
     pub(crate) fn remove(&mut self, store: &mut Store, key: &[u8]) -> bool {
-        let (cursor, _) = self.locate(store, key);
-        self.replace(store, &cursor, Run::default());
+        let mut cursor = Cursor::default();
+        let mut rest = self.point(store, &mut cursor, At::Key(key));
+        cursor.cover_key(&mut rest, key);
+        self.replace(store, &cursor, Parts::default(), 0);
         cursor.removed == 1
     }
 
     /// Inserts an entry at `rank`. For lists, and for appending a key greater than all others.
     pub(crate) fn insert_at(&mut self, store: &mut Store, rank: usize, entry: Pair<'_>) {
-        self.insert_run(store, rank, Run::single(entry));
+        self.insert_parts(store, rank, Parts::of_entry(entry, &mut Lengths::default()), 1);
     }
 
     /// Like [`Collection::insert_at`], for several entries.
     pub(crate) fn insert_run(&mut self, store: &mut Store, rank: usize, run: Run) {
+        self.insert_parts(store, rank, Parts::of(&run.encoded), run.count);
+    }
+
+    #[inline(always)]
+    fn insert_parts(&mut self, store: &mut Store, rank: usize, new: Parts<'_>, count: usize) {
         debug_assert!(!self.order.is_kept(), "only `put` maintains an order");
         let mut cursor = Cursor::default();
         self.point(store, &mut cursor, At::Rank(rank));
-        self.replace(store, &cursor, run);
+        self.replace(store, &cursor, new, count);
     }
 
-    /// Removes the entry at `rank`, which must exist, and returns a copy of its `part`.
-    pub(crate) fn take_at(
+    /// Removes the entry at `rank`, which must exist, and returns what `read` makes of it.
+    pub(crate) fn take_at<T>(
         &mut self,
         store: &mut Store,
         rank: usize,
-        part: fn(Pair<'_>) -> &[u8],
-    ) -> Vec<u8> {
+        read: impl FnOnce(Pair<'_>) -> T,
+    ) -> T {
         let mut cursor = Cursor::default();
         let mut rest = self.point(store, &mut cursor, At::Rank(rank));
         let bytes = rest.0.len();
-        let taken = part(rest.next().expect("the rank is below the count")).to_vec();
+        let entry @ (key, value) = rest.next().expect("the rank is below the count");
+        let taken = read(entry);
         cursor.cover((bytes - rest.0.len(), 1));
-        store.work().add(taken.len());
-        self.replace(store, &cursor, Run::default());
+        store.work().add(key.len() + value.len());
+        self.replace(store, &cursor, Parts::default(), 0);
         taken
     }
 
@@ -314,7 +286,7 @@ impl Collection {
             Some(first) => self.drop_leaves(store, &mut cursor, first.child, count),
             None => cursor.cover(skip_entries(rest.0, count)),
         }
-        self.replace(store, &cursor, Run::default());
+        self.replace(store, &cursor, Parts::default(), 0);
         cursor.removed
     }
 
@@ -343,122 +315,186 @@ impl Collection {
     }
 
     /// The node at the end of a path.
-    #[inline]
+    #[inline(always)]
     fn node_at<'a>(&'a self, store: &'a Store, path: &[Step]) -> &'a [u8] {
-        path.last().map_or(&self.root, |step| node_in(store.page_bytes(step.page)))
+        match path.last() {
+            Some(step) => node_in(store.page_bytes(step.page)),
+            None => self.root_node(store),
+        }
     }
 
-    /// Replaces the entries under the cursor.
-    pub(super) fn replace(&mut self, store: &mut Store, cursor: &Cursor, new: Run) {
+    #[inline(always)]
+    fn page_of(&self, step: &Step) -> (PageKey, Span) {
+        (PageKey::new(self.id, step.child.number), step.page)
+    }
+
+    #[inline(always)]
+    fn replace_with(&mut self, store: &mut Store, cursor: &Cursor, entry: Pair<'_>) {
+        self.replace(store, cursor, Parts::of_entry(entry, &mut Lengths::default()), 1);
+    }
+
+    /// Replaces the entries under the cursor with `inserted` others.
+    pub(super) fn replace(
+        &mut self,
+        store: &mut Store,
+        cursor: &Cursor,
+        new: Parts<'_>,
+        inserted: usize,
+    ) {
         self.last_read.set(None);
-        let (old, inserted) = (cursor.old.clone(), new.count);
+        let (path, old) = (&cursor.path[..], cursor.old.clone());
         let fill = match cursor.rank {
             _ if !store.command_set().fills_end_pages() => Fill::Evenly,
             rank if rank == self.count => Fill::FromLeft,
             0 if cursor.removed == 0 => Fill::FromRight,
             _ => Fill::Evenly,
         };
-        let is_same = old.len() == new.encoded.len()
-            && self.node_at(store, &cursor.path)[old.clone()] == new.encoded;
-        let mut change = if is_same { Change::None } else { Change::Entries(old, new.encoded) };
-        for (depth, step) in cursor.path.iter().enumerate().rev() {
+        let is_same = old.len() == new.len() && new.equals(&self.node_at(store, path)[old.clone()]);
+        let mut change = if is_same { Change::None } else { Change::Entries(old) };
+        let (mut new, mut children) = (new, None);
+        for (depth, step) in path.iter().enumerate().rev() {
             store.work().add(limits::LOOKUP_WORK);
-            let entries = match change {
+            match change {
                 Change::None => break,
-                Change::Count(at, count) => {
-                    store.patch_page(step.page, at, &count);
-                    None
+                Change::Count(at, count) => store.edit_page(self.page_of(step), |page| {
+                    page[at..][..COUNT_BYTES].copy_from_slice(&count)
+                }),
+                Change::Entries(old) => {
+                    let edit = (old, &new);
+                    let is_leaf = depth + 1 == usize::from(self.height);
+                    if !(is_leaf && self.splice_leaf(store, cursor, edit.clone(), inserted))
+                        && let Some((old, entries)) = self.rewrite(store, cursor, depth, edit, fill)
+                    {
+                        change = Change::Entries(old);
+                        new = Parts::of(&children.insert(entries)[..]);
+                        continue;
+                    }
                 }
-                Change::Entries(old, new) => self.rewrite(store, cursor, depth, (old, new), fill),
-            };
-            change = match entries {
-                Some((old, new)) => Change::Entries(old, new),
-                None if inserted == cursor.removed => Change::None,
-                None => {
-                    let mut bytes = [0; COUNT_BYTES];
-                    let count = step.child.count + inserted - cursor.removed;
-                    LittleEndian::write_u48(&mut bytes, count as u64);
-                    Change::Count(step.child.end - COUNT_BYTES, bytes)
-                }
+            }
+            change = if inserted == cursor.removed {
+                Change::None
+            } else {
+                let mut bytes = [0; COUNT_BYTES];
+                let count = step.child.count + inserted - cursor.removed;
+                LittleEndian::write_u48(&mut bytes, count as u64);
+                Change::Count(step.child.end - COUNT_BYTES, bytes)
             };
         }
         match change {
             Change::None => {}
-            Change::Count(at, count) => self.root[at..][..COUNT_BYTES].copy_from_slice(&count),
-            Change::Entries(old, new) if new.len() > ROOT_ENTRY_BYTES => {
-                self.root = merged(&self.root, old, new)
+            Change::Count(at, count) => {
+                self.root_node_mut(store)[at..][..COUNT_BYTES].copy_from_slice(&count)
             }
-            Change::Entries(old, new) => splice(&mut self.root, old, &new),
+            Change::Entries(old) => self.splice_root_node(store, old, &new),
         }
         self.is_changed |= cursor.removed > 0 || inserted > 0;
         self.count = self.count + inserted - cursor.removed;
-        self.fit_root(store, fill);
-        if inserted == 0 {
-            self.order.remove(cursor.rank, cursor.removed);
+        let root = self.root_node(store);
+        if root.len() > NODE_BYTES || self.height > 0 && Entries(root).nth(1).is_none() {
+            self.fit_root(store, fill);
+        }
+        if inserted == 0 && self.order == Order::Positions {
+            self.remove_positions(store, cursor.rank, cursor.removed);
         }
     }
 
-    /// Replaces some entries of the page at this depth of the cursor's path. If that splits or
-    /// removes the page, returns the same kind of change for its parent.
+    /// Replaces some entries of the cursor's leaf within its page, if the page keeps its size.
+    /// Otherwise it returns `false` and changes nothing.
+    #[inline(always)]
+    fn splice_leaf(
+        &self,
+        store: &mut Store,
+        cursor: &Cursor,
+        (old, new): (Range<usize>, &Parts<'_>),
+        inserted: usize,
+    ) -> bool {
+        let step = cursor.path.last().expect("the leaf is a page");
+        if old.len() == new.len() {
+            store.edit_page(self.page_of(step), |page| new.write(&mut page[old.start..]));
+            return true;
+        }
+        let used = node_in(store.page_bytes(step.page)).len();
+        let (length, count) = (used - old.len() + new.len(), step.child.count + inserted);
+        let fits = length > 0
+            && (length <= NODE_BYTES || count - cursor.removed == 1)
+            && self.leaf_page_size(store, cursor, length) == step.page.bytes;
+        if fits {
+            store.edit_page(self.page_of(step), |page| {
+                new.splice(page, used, old.clone());
+                pad(page, length);
+            });
+        }
+        fits
+    }
+
+    /// Writes the page at this depth of the cursor's path again, with some entries replaced. If that
+    /// splits or removes the page, returns the same kind of change for its parent.
+    #[inline(never)]
     fn rewrite(
         &self,
         store: &mut Store,
         cursor: &Cursor,
         depth: usize,
-        (old, new): (Range<usize>, Vec<u8>),
+        (old, new): (Range<usize>, &Parts<'_>),
         fill: Fill,
     ) -> Option<(Range<usize>, Vec<u8>)> {
-        let (Step { page, child }, height) = (cursor.path[depth], self.height - 1 - depth as u8);
-        if height == 0 && old.len() == new.len() {
-            store.patch_page(page, old.start, &new);
-            return None;
-        }
+        let (step, height) = (&cursor.path[depth], self.height - 1 - depth as u8);
+        let (child, page @ (key, _)) = (step.child, self.page_of(step));
         let own_entry = |store: &Store| {
             let parent = self.node_at(store, &cursor.path[..depth]);
             let start = start_of(parent, child.end);
             let (bound, _) = Entries(&parent[start..]).next().expect("an entry starts there");
             (start..child.end, bound.to_vec())
         };
-        let (stored, mut entries) = (store.page_bytes(page), Vec::new());
-        let (node, stored_bytes) = (node_in(stored), stored.len());
+        let (node, mut entries) = (node_in(store.page_bytes(step.page)), Vec::new());
         // Entries next to a large one get pages of their own, so that it is not copied.
         if node.len() > ROOT_ENTRY_BYTES
             && (height, child.count) == (0, 1)
             && old.is_empty()
             && store.command_set().has_large_values()
         {
-            let (entry, bound) = own_entry(store);
+            let ((entry, bound), new) = (own_entry(store), new.spliced(&[], 0..0));
             if old.start == 0 {
                 let middle = separator(&new, node).to_vec();
-                self.write_split(store, new, (0, fill), (&bound, None), &mut entries);
+                self.write_split(store, (new, 0), (0, fill), (&bound, None), &mut entries);
                 push_child(&mut entries, &middle, child.number, child.count);
             } else {
                 let middle = separator(node, &new).to_vec();
                 push_child(&mut entries, &bound, child.number, child.count);
-                self.write_split(store, new, (0, fill), (&middle, None), &mut entries);
+                self.write_split(store, (new, 0), (0, fill), (&middle, None), &mut entries);
             }
             return Some((entry, entries));
         }
-        let changed = merged(node, old, new);
+        let mut changed = new.spliced(node, old);
         if changed.is_empty() {
-            store.remove_page(page.key);
+            store.remove_page(key);
             return Some((own_entry(store).0, entries));
         }
         if is_oversized(&changed, height) {
             let (entry, bound) = own_entry(store);
             let first = (&bound[..], Some(child.number));
-            self.write_split(store, changed, (height, fill), first, &mut entries);
+            self.write_split(store, (changed, 0), (height, fill), first, &mut entries);
             return Some((entry, entries));
         }
-        let size = match height == 0 && self.is_at_an_end(store, cursor) {
-            true => end_page_size(changed.len(), stored_bytes),
-            false => page_size(changed.len()),
+        let length = changed.len();
+        let size = if height == 0 {
+            self.leaf_page_size(store, cursor, length)
+        } else {
+            page_size(length)
         };
-        match size == stored_bytes {
-            true => store.patch_page(page, 0, &padded(changed, size)),
-            false => store.put_page(page.key, &padded(changed, size)),
-        }
+        changed.resize(size, 0);
+        pad(&mut changed, length);
+        store.replace_page(page, &changed);
         None
+    }
+
+    /// The size of the page for the cursor's leaf, once that has `node_bytes`.
+    #[inline(always)]
+    fn leaf_page_size(&self, store: &Store, cursor: &Cursor, node_bytes: usize) -> usize {
+        match cursor.path.last().filter(|_| self.is_at_an_end(store, cursor)) {
+            Some(leaf) => end_page_size(node_bytes, leaf.page.bytes),
+            None => page_size(node_bytes),
+        }
     }
 
     /// Whether [`END_PADDING_BYTES`] applies to the leaf of an edit. A stream's oldest entry has
@@ -470,25 +506,33 @@ impl Collection {
     }
 
     /// Adds a level while the root is oversized, and removes one while it has at most one child.
-    #[inline]
+    #[inline(never)]
     fn fit_root(&mut self, store: &mut Store, fill: Fill) {
         let limit =
             if store.command_set().has_small_roots() { ROOT_ENTRY_BYTES } else { usize::MAX };
-        while is_oversized(&self.root, self.height) || self.height == 0 && self.root.len() > limit {
+        while let root = self.root_node(store)
+            && (is_oversized(root, self.height) || self.height == 0 && root.len() > limit)
+        {
             if self.id == 0 {
                 self.id = store.take_revision().0;
             }
-            let (node, mut root) = (std::mem::take(&mut self.root), Vec::new());
-            self.write_split(store, node, (self.height, fill), (b"", None), &mut root);
-            (self.root, self.height) = (root, self.height + 1);
+            let (node, mut children) = (self.take_root_node(store), Vec::new());
+            self.write_split(store, node, (self.height, fill), (b"", None), &mut children);
+            self.splice_root_node(store, 0..0, &Parts::of(&children));
+            self.height += 1;
         }
-        while self.height > 0 && Entries(&self.root).nth(1).is_none() {
-            if let Some((number, _)) = Entries(&self.root).next().map(|(_, value)| child(value)) {
+        while self.height > 0
+            && let mut root = Entries(self.root_node(store))
+            && let (only, None) = (root.next().map(|(_, value)| child(value)), root.next())
+        {
+            if let Some((number, _)) = only {
                 let only = self.page(store, number);
                 if self.height == 1 && only.len() > limit {
                     break;
                 }
-                self.root = only.to_vec();
+                let only = only.to_vec();
+                self.take_root_node(store);
+                self.splice_root_node(store, 0..0, &Parts::of(&only));
                 store.remove_page(PageKey::new(self.id, number));
             }
             self.height -= 1;

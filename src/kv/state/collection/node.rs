@@ -121,13 +121,6 @@ pub(super) fn head_of(key: &[u8]) -> u64 {
     key.first_chunk().map_or_else(padded, |head| u64::from_be_bytes(*head))
 }
 
-/// Whether the key that starts `bytes` certainly has a head below `head`. Whatever follows a short
-/// key can only raise its head, so this needs neither the key's length nor any padding.
-#[inline(always)]
-fn starts_below(bytes: &[u8], head: u64) -> bool {
-    bytes.first_chunk().is_some_and(|word| u64::from_be_bytes(*word) < head)
-}
-
 /// A position in the tree, by key or by rank.
 #[derive(Clone, Copy)]
 pub(super) enum At<'a> {
@@ -150,10 +143,11 @@ pub(super) struct Child {
 impl At<'_> {
     /// Finds the position in a leaf of `count` entries. Returns its offset and the number of
     /// entries before it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn in_leaf(self, leaf: &[u8], count: usize) -> (usize, usize) {
         match self {
             At::Key(key) => skip_keys_below(leaf, key),
+            At::Rank(0) => (0, 0),
             At::Rank(rank) if rank >= count => (leaf.len(), count),
             At::Rank(rank) => skip_entries(leaf, rank),
         }
@@ -167,7 +161,9 @@ impl At<'_> {
             At::Key(key) => pass_bounds_up_to(node, key),
             // The last child's count ends the node, so the back of a queue needs no scan.
             At::Rank(rank) if rank + count_ending(node) >= count => (node.len(), count),
-            At::Rank(rank) => pass_children(node, |_, _, before| before <= rank),
+            At::Rank(rank) => {
+                pass_children(node, |_, before| before <= rank, |_, before| before <= rank)
+            }
         };
         let (number, count) = child(&node[end - CHILD_BYTES..end]);
         if let At::Rank(rank) = self {
@@ -180,50 +176,91 @@ impl At<'_> {
 /// The size and the number of a leaf's first `count` entries, or of all if it has fewer.
 #[inline]
 pub(super) fn skip_entries(leaf: &[u8], count: usize) -> (usize, usize) {
-    skip_while(leaf, |_, _, before| before < count)
+    skip_while::<2>(leaf, |_, before| before < count, |_, before| before < count)
 }
 
 /// The size and the number of a leaf's entries whose keys are below `key`.
 #[inline(never)]
 pub(super) fn skip_keys_below(leaf: &[u8], key: &[u8]) -> (usize, usize) {
     let head = head_of(key);
-    skip_while(leaf, |rest, length, _| starts_below(rest, head) || is_less(&rest[..length], key))
+    skip_while::<10>(leaf, |start, _| starts_below(start, head), |other, _| is_less(other, key))
 }
 
 #[inline(never)]
 fn pass_bounds_up_to(node: &[u8], key: &[u8]) -> (usize, usize) {
     let head = head_of(key);
-    pass_children(node, |rest, length, _| {
-        starts_below(rest, head) || !is_less(key, &rest[..length])
-    })
+    pass_children(node, |start, _| starts_below(start, head), |bound, _| !is_less(key, bound))
 }
 
-/// Skips a leaf's entries while `is_earlier` holds. It gets the leaf from an entry's key on, that
-/// key's length and the number of entries before it. Returns the size and number of those skipped.
+/// Whether the key that starts `bytes` certainly has a head below `head`. Whatever follows a short
+/// key can only raise its head, so this needs neither the key's length nor any padding.
 #[inline(always)]
-fn skip_while(leaf: &[u8], is_earlier: impl Fn(&[u8], usize, usize) -> bool) -> (usize, usize) {
-    let (mut entries, mut before) = (leaf, 0);
-    while let Some((key, value, rest)) = lengths(entries)
-        && is_earlier(rest, key, before)
-    {
-        (entries, before) = (&rest[key + value..], before + 1);
+fn starts_below(bytes: &[u8], head: u64) -> bool {
+    bytes.first_chunk().is_some_and(|word| u64::from_be_bytes(*word) < head)
+}
+
+/// The `N` bytes at an offset. With 32 bits its end cannot overflow, which saves a check per entry.
+#[inline(always)]
+fn window<const N: usize>(node: &[u8], at: u32) -> Option<&[u8; N]> {
+    node.get(at as usize..at as usize + N)?.first_chunk()
+}
+
+/// Skips a leaf's entries while `is_earlier` holds for their keys and the numbers of entries before
+/// them. Returns the size and the number of those skipped.
+///
+/// `is_certain` implies `is_earlier`. It sees only what follows the lengths in an entry's first `N`
+/// bytes, and so passes most entries with a single bounds check.
+#[inline(always)]
+fn skip_while<const N: usize>(
+    leaf: &[u8],
+    is_certain: impl Fn(&[u8], usize) -> bool,
+    is_earlier: impl Fn(&[u8], usize) -> bool,
+) -> (usize, usize) {
+    let (mut at, mut before) = (0, 0);
+    loop {
+        while let Some([key, value, start @ ..]) = window::<N>(leaf, at).map(|it| &it[..])
+            && u16::from_ne_bytes([*key, *value]) & u16::from_ne_bytes([SHORT_VARINT_END; 2]) == 0
+            && is_certain(start, before)
+        {
+            (at, before) = (at + 2 + u32::from(*key) + u32::from(*value), before + 1);
+        }
+        match lengths(&leaf[at as usize..]) {
+            Some((key, value, rest)) if is_earlier(&rest[..key], before) => {
+                (at, before) = ((leaf.len() - rest.len() + key + value) as u32, before + 1);
+            }
+            _ => return (at as usize, before),
+        }
     }
-    (leaf.len() - entries.len(), before)
 }
 
 /// Like [`skip_while`] for an inner node, but counts elements, and always passes the first child.
 #[inline(always)]
-fn pass_children(node: &[u8], is_reached: impl Fn(&[u8], usize, usize) -> bool) -> (usize, usize) {
-    let (mut bound, _, mut rest) = lengths(node).expect("no inner node is empty");
-    let mut through = 0;
+fn pass_children(
+    node: &[u8],
+    is_certain: impl Fn(&[u8], usize) -> bool,
+    is_reached: impl Fn(&[u8], usize) -> bool,
+) -> (usize, usize) {
+    const WORD: usize = size_of::<u64>();
+    // The offset of the last word of a passed entry, which has its count.
+    let last_word =
+        |bound: usize, rest: &[u8]| (node.len() - rest.len() + bound + CHILD_BYTES - WORD) as u32;
+    let (bound, _, rest) = lengths(node).expect("no inner node is empty");
+    let (mut at, mut through) = (last_word(bound, rest), 0);
     loop {
-        let (entry, later) = rest.split_at(bound + CHILD_BYTES);
-        through += count_ending(entry);
+        while let Some(bytes) = window::<{ 2 * WORD + 2 }>(node, at)
+            && let (passed, [bound @ ..SHORT_VARINT_END, _, start @ ..]) = bytes.split_at(WORD)
+            && is_certain(start, through + count_ending(passed))
+        {
+            through += count_ending(passed);
+            at += 2 + u32::from(*bound) + CHILD_BYTES as u32;
+        }
+        let (passed, later) = node.split_at(at as usize + WORD);
+        through += count_ending(passed);
         match lengths(later) {
-            Some((length, _, next)) if is_reached(next, length, through) => {
-                (bound, rest) = (length, next)
+            Some((bound, _, rest)) if is_reached(&rest[..bound], through) => {
+                at = last_word(bound, rest)
             }
-            _ => return (node.len() - later.len(), through),
+            _ => return (passed.len(), through),
         }
     }
 }

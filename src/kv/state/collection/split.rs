@@ -28,7 +28,7 @@ fn fewest_entries(height: u8) -> usize {
 }
 
 /// Whether a node exceeds [`NODE_BYTES`] and has enough entries to be split.
-#[inline]
+#[inline(always)]
 pub(super) fn is_oversized(node: &[u8], height: u8) -> bool {
     node.len() > NODE_BYTES && Entries(node).nth(2 * fewest_entries(height) - 1).is_some()
 }
@@ -74,18 +74,19 @@ pub(super) fn separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
 pub(super) type FirstPage<'a> = (&'a [u8], Option<u64>);
 
 impl Collection {
-    /// Writes a node as pages that fit, and appends their entries to `parent`.
+    /// Writes the node that fills a buffer from `start` on as pages that fit, and appends their
+    /// entries to `parent`.
     pub(super) fn write_split(
         &self,
         store: &mut Store,
-        mut node: Vec<u8>,
+        (mut buffer, start): (Vec<u8>, usize),
         (height, fill): (u8, Fill),
         first: FirstPage<'_>,
         parent: &mut Vec<u8>,
     ) {
-        node.reserve_exact(PADDING_BYTES);
-        node.extend_from_slice(&[0; PADDING_BYTES]);
-        let pages = self.write_pages(store, &mut node, (height, fill), first, parent);
+        buffer.reserve_exact(PADDING_BYTES);
+        buffer.extend_from_slice(&[0; PADDING_BYTES]);
+        let pages = self.write_pages(store, &mut buffer[start..], (height, fill), first, parent);
         store.sweep_pages(SWEEP_PER_PAGE * pages);
     }
 

@@ -35,8 +35,8 @@ fn compare_with_a_list(set: CommandSet) {
             let rank = rank.min(model.len() - 1);
             model.drain(rank..rank + list.remove_at(store, rank, 1 + below(400)));
         }
-        assert!(list.encode().len() <= ROOT_ENTRY_BYTES + ROOT_PREFIX_CAPACITY);
-        list = Collection::decode(&list.encode());
+        assert!(list.root_node(store).len() <= ROOT_ENTRY_BYTES);
+        list = Collection::decode(&list.encode(store));
         if step % 50 == 0 {
             let values = list.iter(store, 0..list.count(), false).map(|(_, value)| value);
             assert!(values.eq(model.iter().map(|value| &value[..])));
@@ -51,11 +51,11 @@ fn entries_next_to_a_large_one_do_not_copy_it() {
     let (store, large) = (&mut Store::new(), vec![7; 1 << 20]);
     store.raise(CommandSet::SEVENTH);
     let mut tree = Collection::new(Kind::Stream);
-    tree.insert(store, (b"mm", &large));
+    tree.insert(store, (b"mm", &large), b"mm");
     let budget = store.work().until(large.len() as u64);
     let keys = ["a", "z", "m", "mma", "ml", "mn"].map(str::as_bytes);
     for key in keys {
-        tree.insert(store, (key, key));
+        tree.insert(store, (key, key), key);
     }
     assert!(keys.into_iter().all(|key| tree.get(store, key) == Some(key)));
     assert!(tree.seek(store, b"mm") == (3, Some(&large[..])));
@@ -109,7 +109,7 @@ fn matches_an_ordered_map_and_frees_its_pages() {
             assert_eq!(tree.remove(store, &key), model.remove(&key).is_some());
         }
         if step % 500 == 0 {
-            tree = Collection::decode(&tree.encode());
+            tree = Collection::decode(&tree.encode(store));
             for (rank, (key, value)) in model.iter().enumerate() {
                 assert_eq!(tree.at(store, rank), (&key[..], &value[..]));
             }

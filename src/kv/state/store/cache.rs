@@ -16,6 +16,7 @@ use super::pages::ID_BYTES;
 use super::roots::pages_of;
 use super::{DEADLINE_BYTES, RECORD_BYTES, Store};
 use crate::engine::record::{NEVER, RecordRef, untagged};
+use crate::engine::slab::Span;
 use crate::state::current_key::on_key;
 use crate::state::history::{ChangeKind, Detail};
 use crate::state::scope;
@@ -120,14 +121,15 @@ impl Store {
 
     /// Looks up a live key for a command, and counts that as a hit or a miss.
     #[inline(always)]
-    pub(super) fn look_up(&self, key: &[u8]) -> Option<RecordRef<'_>> {
+    pub(super) fn look_up(&self, key: &[u8]) -> Option<(RecordRef<'_>, Span)> {
         self.work.touch(0);
-        let record = self.find(&self.locate(key));
-        self.lookups[usize::from(record.is_some())].update(|count| count + 1);
-        if let Some(record) = record.filter(|_| !self.cache.keys.is_empty()) {
+        let found = self.records.find(&self.locate(key), false);
+        let found = found.filter(|(record, _)| self.is_alive(*record));
+        self.lookups[usize::from(found.is_some())].update(|count| count + 1);
+        if let Some((record, _)) = found.filter(|_| !self.cache.keys.is_empty()) {
             self.note_read(record.key);
         }
-        record
+        found
     }
 
     #[inline(never)]

@@ -10,7 +10,7 @@ use raftkv_commands::{Kind, Scope};
 use raftkv_proto::batch::NEVER_LOGGED;
 
 use super::{RootHeader, Store};
-use crate::state::collection::Collection;
+use crate::state::collection::{Collection, Saving};
 use crate::state::current_key::on_key;
 use crate::state::scope::FIELD_DEADLINES;
 
@@ -61,8 +61,7 @@ impl Store {
     }
 
     fn hash_at(&self, stored: &[u8]) -> Option<Collection> {
-        let record = self.find(stored).filter(|record| record.is_collection());
-        record.map(|record| Collection::decode(record.value))
+        self.find_root(stored).map(Collection::open)
     }
 
     /// Whether the key holds a hash that has lost a field since its revision.
@@ -116,7 +115,7 @@ impl Store {
         let (database, key) = self.split(stored);
         let outer = self.enter(Scope { database, ..Scope::default() });
         self.begin_command(NEVER_LOGGED);
-        self.set_root(key, &hash.encode(), None);
+        hash.save(self, key, Saving::Change);
         self.log_event(key, Kind::Hash.event_class(), "hexpired");
         if hash.count() == 0 {
             self.delete(key);

@@ -36,9 +36,8 @@ impl Store {
     }
 
     /// Like `get`, but does not count the value's bytes as work.
-    #[inline]
     pub(super) fn peek(&self, key: &[u8]) -> Option<Item<'_>> {
-        self.look_up(key).map(item)
+        self.look_up(key).map(|(record, _)| item(record))
     }
 
     /// The revision of a live key's last mutation, or 0 if the key does not exist.

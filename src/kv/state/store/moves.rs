@@ -19,7 +19,8 @@ impl Store {
         // A rollback, a snapshot or a hash of the contents may still need the record as it is.
         if self.may_move(item.value)
             && !self.has_savepoint()
-            && let Some(handle) = self.records.find(&self.locate(key))
+            && let Some(handle) =
+                self.records.find(&self.locate(key), false).map(|(_, span)| span.handle)
             && self.may_patch(handle)
         {
             let value = self.records.take_value(handle).value;

@@ -1,11 +1,11 @@
-//! Access to the pages of collections. An edit looks each page up once and then uses its handle,
-//! which stays valid until that page is written or removed.
+//! Access to the pages of collections. An edit looks each page up once and then uses its span,
+//! which stays valid until that page is replaced or removed.
 
 use smallvec::SmallVec;
 
 use super::Store;
 use crate::engine::record::NEVER;
-use crate::engine::slab::Handle;
+use crate::engine::slab::Span;
 use crate::state::scope;
 use crate::state::scope::{PAGES, PREFIX_BYTES};
 
@@ -41,29 +41,21 @@ impl PageKey {
     }
 }
 
-/// A page that was looked up.
-#[derive(Clone, Copy)]
-pub(crate) struct Page {
-    pub(crate) key: PageKey,
-    handle: Handle,
-    is_indexed: bool,
-    /// The size of the page, which saves a patch from decoding the record.
-    bytes: usize,
-}
-
 impl Store {
-    /// Looks up a page, which must exist, and prefetches all of it. Also returns its stored bytes.
-    #[inline]
-    pub(crate) fn find_page(&self, key: PageKey) -> (Page, &[u8]) {
+    /// Looks up a page, which must exist, and returns its stored bytes too. If `is_scanned`, they
+    /// are prefetched.
+    #[inline(always)]
+    pub(crate) fn find_page(&self, key: PageKey, is_scanned: bool) -> (Span, &[u8]) {
         self.work.touch(0);
-        let found = self.records.find_whole(&key.stored()).expect("a node's children exist");
-        let (handle, value, is_indexed) = found;
-        (Page { key, handle, is_indexed, bytes: value.len() }, value)
+        let found = self.records.find(&key.stored(), is_scanned);
+        let (record, page) = found.expect("a node's children exist");
+        (page, record.value)
     }
 
     /// The page's stored bytes, including its padding.
-    pub(crate) fn page_bytes(&self, page: Page) -> &[u8] {
-        self.records.at(page.handle).value
+    #[inline(always)]
+    pub(crate) fn page_bytes(&self, page: Span) -> &[u8] {
+        self.records.value(page)
     }
 
     /// Creates or replaces a page. Uses a revision, but adds nothing to the change history.
@@ -113,21 +105,32 @@ impl Store {
         handles.len()
     }
 
-    /// Has the effect of `put_page` with some of the page's bytes replaced.
-    pub(crate) fn patch_page(&mut self, page: Page, offset: usize, patch: &[u8]) {
-        // The upper pages of a queue are only patched, and other keys evict them from the index.
-        if !page.is_indexed {
-            self.records.seek(&page.key.stored());
-        }
-        self.remember(page.handle);
-        self.work.touch(page.bytes);
+    /// [`Store::put_page`] for a page that was looked up.
+    pub(crate) fn replace_page(&mut self, (key, page): (PageKey, Span), value: &[u8]) {
+        self.work.touch(value.len());
+        self.records.keep_indexed(page);
+        let key = key.stored();
+        self.replace(page.handle, self.next_record(&key, value, NEVER, 0));
+    }
+
+    /// Has the effect of [`Store::replace_page`] with the bytes that `edit` makes of the present ones.
+    /// They are copied only if a savepoint, a snapshot or a comparison needs the old ones.
+    #[inline(always)]
+    pub(crate) fn edit_page(&mut self, (key, page): (PageKey, Span), edit: impl Fn(&mut [u8])) {
         let next = self.revision.next();
-        if self.may_patch(page.handle) && self.records.patch(page.handle, offset, patch, next) {
+        if self.prepare_edit(page) && self.records.set_revision(page, next) {
+            self.work.touch(page.bytes);
             self.revision = next;
-            return;
+            edit(self.records.value_mut(page));
+        } else {
+            self.edit_copy_of_page((key, page), &edit);
         }
+    }
+
+    #[cold]
+    fn edit_copy_of_page(&mut self, (key, page): (PageKey, Span), edit: &dyn Fn(&mut [u8])) {
         let mut value = self.page_bytes(page).to_vec();
-        value[offset..][..patch.len()].copy_from_slice(patch);
-        self.put(&page.key.stored(), &value, NEVER, 0);
+        edit(&mut value);
+        self.replace_page((key, page), &value);
     }
 }

@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use super::Store;
 use super::pages::ID_BYTES;
 use crate::engine::record::{COLLECTION, NEVER, RecordRef, untagged};
-use crate::engine::slab::Handle;
+use crate::engine::slab::{Handle, Span};
 use crate::state::collection::kind_of;
 use crate::state::fields::Expiring;
 use crate::state::history::{ChangeKind, Detail};
@@ -45,6 +45,8 @@ impl RootHeader {
     pub(crate) const HEIGHT: usize = Self::ID.end;
     /// The size of the deadlines, and of the revisions. No root has both.
     const PAIR_BYTES: usize = 2 * size_of::<u64>();
+    /// The size of the largest header.
+    pub(crate) const MOST_BYTES: usize = Self::HEIGHT + 1 + Self::PAIR_BYTES;
 
     /// The size of this root's header.
     #[inline]
@@ -119,9 +121,45 @@ impl Store {
         Some((kind, page_bytes.max(record.value.len())))
     }
 
-    /// Like [`Store::root`], but counts as a lookup, and is `Some(None)` for a string.
-    pub(crate) fn look_up_root(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.look_up(key).map(|record| record.is_collection().then_some(record.value))
+    /// Finds the root at `key`, which counts as a lookup. It is `Some(None)` for a string.
+    #[inline(always)]
+    pub(crate) fn look_up_root(&self, key: &[u8]) -> Option<Option<(Span, &[u8])>> {
+        let (record, span) = self.look_up(key)?;
+        Some(record.is_collection().then_some((span, record.value)))
+    }
+
+    /// Finds the root under a stored key, without counting that.
+    pub(crate) fn find_root(&self, stored: &[u8]) -> Option<(Span, &[u8])> {
+        let (record, span) = self.records.find(stored, false)?;
+        (record.is_collection() && self.is_alive(record)).then_some((span, record.value))
+    }
+
+    #[inline(always)]
+    pub(crate) fn root_bytes(&self, root: Span) -> &[u8] {
+        debug_assert!(
+            std::ptr::eq(self.records.at(root.handle).value, self.records.value(root)),
+            "a root is read only while its record is unchanged"
+        );
+        self.records.value(root)
+    }
+
+    /// Needs [`Store::prepare_edit`] before, and a new revision afterwards.
+    #[inline(always)]
+    pub(crate) fn root_bytes_mut(&mut self, root: Span) -> &mut [u8] {
+        self.records.value_mut(root)
+    }
+
+    /// Has the effect of [`Store::set_root`] for a root that was edited in its record, and that has
+    /// no field deadlines. Returns `false` and changes nothing if the record would have to move.
+    #[inline(always)]
+    pub(crate) fn revise_root(&mut self, root: Span) -> bool {
+        let next = self.revision.next();
+        let is_done = self.records.set_revision(root, Revision(next.0 | COLLECTION));
+        if is_done {
+            self.work.touch(root.bytes);
+            (self.revision, self.is_root_new) = (next, false);
+        }
+        is_done
     }
 
     /// Writes a root. The key keeps its TTL and lease unless `replace` gives a new deadline.
@@ -131,15 +169,28 @@ impl Store {
         root: &[u8],
         replace: Option<Option<ClusterTime>>,
     ) {
+        self.write_root((key, None), root, replace);
+    }
+
+    /// [`Store::set_root`], with the key's present root if the caller has looked that up.
+    pub(crate) fn write_root(
+        &mut self,
+        (key, present): (&[u8], Option<Span>),
+        root: &[u8],
+        replace: Option<Option<ClusterTime>>,
+    ) {
         self.work.touch(root.len());
         let stored = &*self.locate(key);
         if let Some(next) = RootHeader::expiring(root).next {
             self.index_fields(stored, next);
         }
         let record = self.next_record(stored, root, replace.flatten().unwrap_or(NEVER), COLLECTION);
+        let present = present.inspect(|span| self.records.keep_indexed(*span));
+        let present = present.map(|span| span.handle).or_else(|| self.insert(record).err());
         let mut kept = None;
-        self.is_root_new = self.insert(record).err().is_none_or(|handle| {
+        self.is_root_new = present.is_none_or(|handle| {
             let old = self.records.at(handle);
+            debug_assert_eq!(old.key, stored, "the root has not moved since it was looked up");
             kept = (replace.is_none() && self.is_alive(old)).then_some(old.deadline);
             self.replace(handle, RecordRef { deadline: kept.unwrap_or(record.deadline), ..record })
         });
@@ -167,24 +218,25 @@ impl Store {
         }
     }
 
-    /// Marks a stream's new root, which must be written next, as no change for `WATCH`.
-    pub(crate) fn hide_from_watch(&self, key: &[u8], root: &mut Vec<u8>) {
+    /// The revisions that mark a stream's new root, which must be written next, as no change for
+    /// `WATCH`.
+    pub(crate) fn unwatched_revisions(&self, key: &[u8]) -> Option<[u64; 2]> {
         let watched = self.watched_revision(&self.locate(key));
-        if self.command_set.counts_changes_like_redis() && watched != Revision::ZERO {
-            let pair = [watched.0, self.revision.next().0].map(u64::to_le_bytes);
-            let end = RootHeader::bytes(root);
-            root.splice(end..end, pair.as_flattened().iter().copied());
-            root[RootHeader::TAG] |= RootHeader::HAS_WATCHED;
-        }
+        (self.command_set.counts_changes_like_redis() && watched != Revision::ZERO)
+            .then_some([watched.0, self.revision.next().0])
     }
 
     /// Reports the change of a collection that took the current revision. `class` is the
     /// letter of its notification class.
+    #[inline(always)]
     pub(crate) fn log_event(&mut self, key: &[u8], class: u8, event: &str) {
         let is_new = std::mem::take(&mut self.is_root_new);
-        if self.has_savepoint() {
-            return;
+        if !self.has_savepoint() {
+            self.add_event_to_history(key, class, event, is_new);
         }
+    }
+
+    fn add_event_to_history(&mut self, key: &[u8], class: u8, event: &str, is_new: bool) {
         let detail = Detail {
             database: self.scope().database,
             is_special: true,

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use raftkv_base::limits;
 use raftkv_base::types::{ClusterTime, Lineage, Revision};
 use raftkv_proto::wall_offset::WallOffset;
+use smallvec::SmallVec;
 
 use super::Store;
 use super::spaces::Counts;
@@ -20,11 +21,14 @@ use crate::state::capture::Capture;
 #[cfg(feature = "testing")]
 const FINGERPRINT_RECORDS: usize = 256;
 
+/// A stored key. That of a page, or one with a usual name, needs no allocation.
+type Key = SmallVec<u8, 48>;
+
 /// One entry of the undo log.
 #[derive(Debug, Clone)]
 enum Undo {
     /// A key's previous record, or `None` if it did not exist.
-    Record(Box<[u8]>, Option<Record>),
+    Record(Key, Option<Record>),
     /// The records and deadlines that a clear removed.
     Clear(Box<Records>, BTreeSet<(ClusterTime, Box<[u8]>)>),
 }
@@ -149,25 +153,29 @@ impl Store {
     }
 
     /// Restores one key's record and deadline. The caller restores the counts.
-    fn revert(&mut self, key: Box<[u8]>, record: Option<Record>) {
+    fn revert(&mut self, key: Key, record: Option<Record>) {
+        let Some(record) = record else {
+            let Some(handle) = self.records.unlink(&key) else { return };
+            self.revert_deadline(&key, self.records.at(handle).deadline, NEVER);
+            return self.records.free(handle);
+        };
         let handle = self.records.seek(&key);
         let deadline = handle.map_or(NEVER, |handle| self.records.at(handle).deadline);
-        let restored = record.as_ref().map_or(NEVER, |record| record.deadline);
-        if deadline != restored && deadline != NEVER {
-            self.deadlines.remove(&(deadline, key.clone()));
-            self.records.holes().note_freed(key.len());
-        }
-        let Some(record) = record else {
-            let unlinked = self.records.unlink(&key);
-            return unlinked.into_iter().for_each(|handle| self.records.free(handle));
-        };
         match handle {
             Some(handle) => self.records.overwrite(handle, record.with_key(&key)),
             None => self.records.insert(record.with_key(&key)).expect("the key is absent"),
         }
+        self.revert_deadline(&key, deadline, record.deadline);
+    }
+
+    fn revert_deadline(&mut self, key: &[u8], deadline: ClusterTime, restored: ClusterTime) {
+        if deadline != restored && deadline != NEVER {
+            self.deadlines.remove(&(deadline, key.into()));
+            self.records.holes().note_freed(key.len());
+        }
         if deadline != restored && restored != NEVER {
             self.records.holes().note_allocated(key.len());
-            self.deadlines.insert((restored, key));
+            self.deadlines.insert((restored, key.into()));
         }
     }
 

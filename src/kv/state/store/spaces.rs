@@ -9,6 +9,7 @@ use raftkv_base::testing::bugs::{Mutation, is_on};
 use raftkv_base::types::{ClusterTime, LeaseId, Revision};
 use raftkv_commands::Scope;
 use raftkv_proto::notify::NotifyFlags;
+use smallvec::SmallVec;
 
 use super::Store;
 use crate::engine::record::{NEVER, Record, RecordRef, known_deadline};
@@ -256,7 +257,10 @@ impl Store {
         if self.has_spaces() && self.count_in(space).0 == 0 {
             return None;
         }
-        self.records.get(&scope::qualify(space, key))
+        // A script's digest fits, so that running it allocates no key.
+        let mut stored = SmallVec::<u8, 64>::inline(scope::prefix(space));
+        stored.extend_from_slice_copy(key);
+        self.records.get(&stored)
     }
 
     /// The records of a space from `start` on, under their plain keys.

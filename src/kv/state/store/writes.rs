@@ -7,7 +7,7 @@ use super::super::history::{ChangeKind, Detail};
 use super::super::scope;
 use super::{CLEARED_BYTES, Store, spaces};
 use crate::engine::record::{COLLECTION, NEVER, RecordRef, known_deadline};
-use crate::engine::slab::Handle;
+use crate::engine::slab::{Handle, Span};
 
 impl Store {
     /// Replaces the key's value and deadline. Uses one revision, even if the deadline has passed
@@ -94,17 +94,17 @@ impl Store {
         let RecordRef { key, value, deadline, .. } = record;
         // Usually the new value reuses the old one's memory, or is at least as large as it.
         let frees = |old: usize| old >= limits::LAZY_FREE_VALUE_BYTES && value.len() < old / 2;
-        if self.has_savepoint() && !frees(self.records.at(handle).value.len()) {
+        let before = self.records.at(handle);
+        let (value_before, deadline_before) = (before.value.len(), before.deadline);
+        let has_root = before.is_collection() || record.is_collection();
+        let (is_captured, has_expired) = (self.is_captured(before), !self.is_alive(before));
+        if !frees(value_before) {
             self.remember(handle);
         }
         self.hash_before_change(handle);
-        if self.counts.collections > 0 || record.is_collection() {
+        if has_root {
             self.replace_root(handle, Some(record));
         }
-        let before = self.records.at(handle);
-        let (value_before, deadline_before) = (before.value.len(), before.deadline);
-        let is_captured = self.is_captured(before);
-        let has_expired = !self.is_alive(before);
         if has_expired {
             self.revision = self.revision.next();
             self.log_change(ChangeKind::Expired, key, b"", None);
@@ -116,13 +116,11 @@ impl Store {
             let record = self.records.take_value(handle);
             self.retire(key, record);
         }
-        self.records.overwrite(
-            handle,
-            RecordRef {
-                revision: Revision(self.revision.0 | record.revision.0 & COLLECTION),
-                ..record
-            },
-        );
+        let revision = Revision(self.revision.0 | record.revision.0 & COLLECTION);
+        match self.has_savepoint() {
+            true => self.records.overwrite_for_now(handle, RecordRef { revision, ..record }),
+            false => self.records.overwrite(handle, RecordRef { revision, ..record }),
+        }
         self.content_bytes -= value_before;
         self.content_bytes += value.len();
         if !record.is_collection() {
@@ -268,6 +266,17 @@ impl Store {
         self.capture.is_none() && self.hash.is_none() || !is_needed(self.records.at(handle))
     }
 
+    /// Whether a value can be edited where it lies. The record must then get a new revision.
+    #[inline(always)]
+    pub(crate) fn prepare_edit(&mut self, span: Span) -> bool {
+        let may_edit = self.may_patch(span.handle);
+        if may_edit {
+            self.records.keep_indexed(span);
+            self.remember(span.handle);
+        }
+        may_edit
+    }
+
     /// Finds the record of a live key that is about to change, and saves it for a rollback.
     pub(super) fn seek_live(&mut self, key: &[u8]) -> Option<Handle> {
         let handle = self.records.seek(key).filter(|it| self.is_alive(self.records.at(*it)))?;
@@ -291,12 +300,12 @@ impl Store {
     pub(super) fn release(&mut self, key: &[u8], handle: Handle) -> ClusterTime {
         self.hash_before_change(handle);
         self.count_key(key, -1, 0);
-        if self.counts.collections > 0 {
-            self.replace_root(handle, None);
-        }
         let record = self.records.at(handle);
         let (length, deadline, is_captured) =
             (record.value.len(), record.deadline, self.is_captured(record));
+        if record.is_collection() {
+            self.replace_root(handle, None);
+        }
         self.content_bytes -= key.len() + length;
         self.leases.detach(key);
         // Avoid copying a record that is not needed: one command may remove thousands.

@@ -87,7 +87,7 @@ impl Importer {
             // Integers in a listpack are not sorted.
             Type::Set if body[0] == tag::SET_LISTPACK && set.keeps_compact_order() => {
                 let mut tree = Collection::new(Kind::Set);
-                tree.order = Order::Positions(Vec::new());
+                tree.order = Order::Positions;
                 Value::Collection(tree)
             }
             Type::Set => collection(Kind::Set),
@@ -214,7 +214,7 @@ fn add(
             tree.set_field_deadline(store, &key, deadline);
             // The payload has the fields in their order already.
             if deadline.is_some() && tree.order.is_kept() {
-                tree.order.place(tree.seek(store, &key).0, usize::MAX);
+                tree.place(store, tree.seek(store, &key).0, usize::MAX);
             }
             Ok(is_new)
         }

@@ -10,7 +10,7 @@ use raftkv_commands::data::expiry::Lifetime;
 use raftkv_proto::rdb;
 
 use crate::dispatch::prelude::*;
-use crate::state::collection::{Collection, GENERIC_EVENT};
+use crate::state::collection::GENERIC_EVENT;
 
 pub(crate) const HANDLERS: &[Handler] =
     &[Handler::data("dump", dump), Handler::data("restore", restore)];
@@ -31,7 +31,7 @@ struct Dump {
 fn dump(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let key = call.operands(args)?[0];
     let store = call.executor.store();
-    let Some(root) = store.root(key) else {
+    let Some(tree) = super::peek(store, key) else {
         return Ok(store.get(key).map_or(Reply::Nil, |item| {
             // The tag, the length and the footer take at most 16 bytes.
             let mut body = Vec::with_capacity(item.value.len() + 16);
@@ -40,7 +40,6 @@ fn dump(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             Reply::Bulk(rdb::payload(body, rdb::version_for(rdb::tag::STRING)).into())
         }));
     };
-    let tree = Collection::decode(root);
     if tree.expired_fields(store) == tree.stored_fields() {
         return Ok(Reply::Nil);
     }
@@ -124,7 +123,7 @@ fn restore(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             store.delete(key);
         }
         import::Value::Collection(tree) => {
-            store.set_root(key, &tree.encode(), Some(deadline));
+            store.set_root(key, &tree.encode(store), Some(deadline));
             store.log_event(key, GENERIC_EVENT, "restore");
         }
     }

@@ -87,7 +87,7 @@ fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         call.job.total += usize::from(changed.is_some_and(|old| counts_changes || old.is_none()));
         Ok(())
     })?;
-    call.save(&set, "zadd");
+    call.save(&mut set, "zadd");
     Ok(Reply::count(count))
 }
 

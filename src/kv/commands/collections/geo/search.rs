@@ -285,6 +285,6 @@ pub(crate) fn search(call: &mut Call<'_>, args: Args<'_>, form: Form) -> Outcome
     if query.destination.is_none() {
         return Ok(call.job.out.array());
     }
-    call.save(&target, if form == Form::Stored { "geosearchstore" } else { "georadiusstore" });
+    call.save(&mut target, if form == Form::Stored { "geosearchstore" } else { "georadiusstore" });
     Ok(Reply::count(count))
 }

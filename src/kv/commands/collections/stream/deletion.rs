@@ -68,7 +68,7 @@ pub(crate) fn delete(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let deleted = call.change_each(&mut stream, &args[1..], |store, stream, word| {
         remove_entry(store, stream, parse_id(word, 0).unwrap_or(0))
     })?;
-    call.save(&stream, "xdel");
+    call.save(&mut stream, "xdel");
     Ok(Reply::count(deleted))
 }
 
@@ -113,8 +113,8 @@ pub(crate) fn delete_each(call: &mut Call<'_>, args: Args<'_>, acknowledges: boo
         Ok(())
     })?;
     match deleted {
-        0 => call.save_unwatched(&stream, ""),
-        _ => call.save(&stream, "xdel"),
+        0 => call.save_unwatched(&mut stream, ""),
+        _ => call.save(&mut stream, "xdel"),
     }
     Ok(call.job.out.array())
 }

@@ -5,7 +5,7 @@ use raftkv_commands::collections::stream::ids::{Id, parse_id};
 
 use super::deletion::References;
 use super::layout;
-use super::layout::{Group, Meta, entry_key, id_of, parse_bound, show};
+use super::layout::{Group, Meta, id_of, parse_bound, show};
 use super::producers::Token;
 use crate::dispatch::prelude::*;
 use crate::state::collection::Collection;
@@ -13,6 +13,21 @@ use crate::state::store::Store;
 
 /// How many entries a trim with `~` removes at most, unless it has a LIMIT.
 const APPROXIMATE_LIMIT: usize = 10_000;
+
+/// A trim with `~` waits until the surplus reaches this many entries, about this many bytes, or this
+/// share of the entries that stay. The first two are the size of a node in Redis, which removes only
+/// whole nodes. Most of a large surplus is in whole leaves, which are dropped without an edit.
+const SURPLUS_ENTRIES: usize = 100;
+const SURPLUS_BYTES: usize = 4096;
+const SURPLUS_SHARE: usize = 10;
+
+/// The entry that `XADD` has just added.
+#[derive(Clone, Copy)]
+struct Added {
+    /// The stream's length with it.
+    length: usize,
+    bytes: usize,
+}
 
 #[derive(Clone, Copy)]
 enum Keep {
@@ -23,6 +38,7 @@ enum Keep {
 #[derive(Default)]
 struct Options {
     keep: Option<Keep>,
+    is_approximate: bool,
     limit: Option<usize>,
     must_exist: bool,
     references: Option<References>,
@@ -37,8 +53,10 @@ impl Options {
             "ERR syntax error, MAXLEN and MINID options at the same time are not compatible";
         const NO_STRATEGY: &str =
             "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy";
-        let (mut options, mut is_approximate) = (Options::default(), false);
-        while let [option, tail @ ..] = *rest {
+        let mut options = Options::default();
+        while let [option, tail @ ..] = *rest
+            && !matches!(option, [b'*' | b'0'..=b'9', ..])
+        {
             if tail.is_empty()
                 || !["maxlen", "minid", "limit", "nomkstream"].iter().any(|name| is(option, name))
             {
@@ -59,7 +77,8 @@ impl Options {
                 );
             } else {
                 ensure(options.keep.is_none(), BOTH)?;
-                is_approximate = matches!(tail, [b"~" | b"=", _, ..]) && operand(rest)? == b"~";
+                options.is_approximate =
+                    matches!(tail, [b"~" | b"=", _, ..]) && operand(rest)? == b"~";
                 options.keep = Some(match is(option, "minid") {
                     true => Keep::From(parse_id(operand(rest)?, 0)?),
                     false => Keep::Newest(
@@ -80,12 +99,12 @@ impl Options {
             "ERR syntax error, XTRIM must be called with a trimming strategy",
         )?;
         ensure(
-            options.limit.is_none() || is_approximate,
+            options.limit.is_none() || options.is_approximate,
             "ERR syntax error, LIMIT cannot be used without the special ~ option",
         )?;
         options.limit = options
             .limit
-            .or(is_approximate.then_some(APPROXIMATE_LIMIT))
+            .or(options.is_approximate.then_some(APPROXIMATE_LIMIT))
             .filter(|limit| *limit > 0);
         Ok(options)
     }
@@ -115,21 +134,40 @@ impl Options {
         self.token.insert(token).check().and(Ok(true))
     }
 
-    /// `known` is the stream's length, if the caller has it.
+    /// Whether a small surplus may stay. In a migration, the source has decided how many entries stay.
+    fn may_wait(&self, call: &Call<'_>) -> bool {
+        self.is_approximate
+            && !call.job.is_resumed
+            && call.store().command_set().trims_streams_in_batches()
+            && !call.store().is_mirror()
+    }
+
     fn trim(
         &self,
         call: &mut Call<'_>,
         stream: &mut Open<'_>,
-        known: Option<usize>,
+        added: Option<Added>,
     ) -> Outcome<usize> {
-        let from = |first| layout::entries(call.store(), stream, first, Id::MAX).len();
-        let length = || known.unwrap_or_else(|| layout::length(call.store(), stream));
-        let surplus = match self.keep {
-            None => 0,
-            Some(Keep::Newest(count)) if stream.count() <= count => 0,
-            Some(Keep::Newest(count)) => length().saturating_sub(count),
-            Some(Keep::From(id)) => length() - from(id),
+        let keep = match self.keep {
+            // A paused trim must reach its loop, which has the collection and the count so far.
+            Some(Keep::Newest(count)) if stream.count() <= count && !call.job.is_resumed => None,
+            keep => keep,
         };
+        let Some(keep) = keep else { return Ok(0) };
+        let store = call.store();
+        let length = added.map_or_else(|| layout::length(store, stream), |added| added.length);
+        let surplus = match keep {
+            Keep::Newest(count) => length.saturating_sub(count),
+            Keep::From(id) => length - layout::entries(store, stream, id, Id::MAX).len(),
+        };
+        let oldest_bytes = || stream.at(store, layout::FIRST_ENTRY_RANK).1.len();
+        if self.may_wait(call)
+            && (1..SURPLUS_ENTRIES).contains(&surplus)
+            && surplus * SURPLUS_SHARE <= length - surplus
+            && surplus * added.map_or_else(oldest_bytes, |added| added.bytes) < SURPLUS_BYTES
+        {
+            return Ok(0);
+        }
         let most = surplus.min(self.limit.unwrap_or(usize::MAX));
         let removed = match self.references.unwrap_or_default() {
             References::Keep => {
@@ -137,8 +175,8 @@ impl Options {
             }
             references => {
                 // An entry that is skipped leaves a later one to be removed, but not under MINID.
-                let examined = match self.keep {
-                    Some(Keep::Newest(_)) if most > 0 => length(),
+                let examined = match keep {
+                    Keep::Newest(_) if most > 0 => length,
                     _ => surplus,
                 };
                 let most = *call.job.state::<Option<usize>>().get_or_insert(most);
@@ -216,14 +254,14 @@ pub(crate) fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if options.must_exist && stream.count() == 0 {
         return Ok(Reply::Nil);
     }
-    let ((cursor, mut meta), mut length) = (Meta::locate(call.store(), &stream), None);
+    let ((cursor, mut meta), mut added) = (Meta::locate(call.store(), &stream), None);
     if !call.job.is_resumed {
         if let Some(token) = &mut options.token {
             if token.name.is_empty() {
                 token.name = Token::name_of(rest);
             }
             if is_automatic && let Some(id) = token.count_duplicate(call.store_mut(), &mut stream) {
-                call.save_unwatched(&stream, "");
+                call.save_unwatched(&mut stream, "");
                 return Ok(show(id));
             }
         }
@@ -238,15 +276,16 @@ pub(crate) fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         call.store_mut().note_stream_end(args[0], meta.last);
         (meta.last, meta.added) = (next.max(low), meta.added.saturating_add(1));
         meta.put_at(call.store_mut(), &mut stream, &cursor);
-        let rank = stream.insert(call.store_mut(), (&entry_key(meta.last), &layout::pack(rest)));
-        length = Some(rank + 1 - layout::FIRST_ENTRY_RANK);
+        let packed = layout::pack(rest);
+        let length = layout::append(call.store_mut(), &mut stream, meta.last, &packed);
+        added = Some(Added { length, bytes: packed.len() });
         if let Some(token) = &options.token {
             token.record(call.store_mut(), &mut stream, meta.last);
         }
-        call.save(&stream, "xadd");
+        call.save(&mut stream, "xadd");
         stream.is_changed = false;
     }
-    options.trim(call, &mut stream, length)?;
+    options.trim(call, &mut stream, added)?;
     Ok(show(meta.last))
 }
 
@@ -330,6 +369,6 @@ pub(crate) fn set_id(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         &mut stream,
         &cursor,
     );
-    call.save_unwatched(&stream, "xsetid");
+    call.save_unwatched(&mut stream, "xsetid");
     Ok(Reply::OK)
 }

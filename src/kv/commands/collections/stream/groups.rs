@@ -49,8 +49,8 @@ pub(crate) fn position(call: &mut Call<'_>, args: Args<'_>, creates: bool) -> Ou
     Group { name: args[2].to_vec(), last, entries_read: Some(entries_read), has_time_index }
         .put(call.store_mut(), &mut stream);
     match creates {
-        true => call.save_unwatched(&stream, "xgroup-create"),
-        false => call.save_unwatched(&stream, &Wakes::group_event("xgroup-setid", args[2])),
+        true => call.save_unwatched(&mut stream, "xgroup-create"),
+        false => call.save_unwatched(&mut stream, &Wakes::group_event("xgroup-setid", args[2])),
     }
     Ok(Reply::OK)
 }
@@ -65,7 +65,7 @@ pub(crate) fn destroy(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let contents = group.contents(call.store(), &stream);
     call.remove_runs(&mut stream, contents, |job| (job.first, usize::MAX))?;
     stream.remove(call.store_mut(), &Group::key(args[2]));
-    call.save_unwatched(&stream, &Wakes::group_event("xgroup-destroy", args[2]));
+    call.save_unwatched(&mut stream, &Wakes::group_event("xgroup-destroy", args[2]));
     Ok(Reply::Integer(1))
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn create_consumer(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (mut stream, group) = existing(call, args[1]).and(open_group(call, args[1], args[2]))?;
     let is_new = stream.get(call.store(), &group.consumer_key(args[3])).is_none()
         && group.touch(call, &mut stream, args[3], false);
-    call.save_unwatched(&stream, "xgroup-createconsumer");
+    call.save_unwatched(&mut stream, "xgroup-createconsumer");
     Ok(Reply::Integer(is_new.into()))
 }
 
@@ -100,6 +100,6 @@ pub(crate) fn delete_consumer(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         Ok(())
     })?;
     stream.remove(call.store_mut(), &group.consumer_key(args[3]));
-    call.save_unwatched(&stream, "xgroup-delconsumer");
+    call.save_unwatched(&mut stream, "xgroup-delconsumer");
     Ok(Reply::count(count))
 }

@@ -23,6 +23,7 @@ use raftkv_commands::collections::stream::ids::{Id, format_id, parse_id};
 use raftkv_proto::reply::escape_echo;
 use raftkv_proto::varint;
 pub(crate) use raftkv_proto::varint::{pack, unpack};
+use smallvec::SmallVec;
 
 use crate::dispatch::Output;
 use crate::dispatch::prelude::*;
@@ -72,8 +73,18 @@ pub(crate) fn id_of(key: &[u8]) -> Id {
     BigEndian::read_u128(&key[key.len() - ID_BYTES..])
 }
 
-fn with_id(prefix: &[u8], id: Id) -> Vec<u8> {
-    [prefix, &id.to_be_bytes()].concat()
+/// A key or a value that a command builds. With usual names it needs no allocation.
+pub(crate) type Built = SmallVec<u8, 80>;
+
+#[inline(always)]
+fn joined<const N: usize>(parts: [&[u8]; N]) -> Built {
+    let mut built = Built::new();
+    parts.into_iter().for_each(|part| built.extend_from_slice_copy(part));
+    built
+}
+
+fn with_id(prefix: &[u8], id: Id) -> Built {
+    joined([prefix, &id.to_be_bytes()])
 }
 
 /// The key of the entry with this ID.
@@ -103,6 +114,11 @@ pub(crate) fn entries(store: &Store, stream: &Collection, first: Id, last: Id) -
     };
     let (end, found) = stream.seek(store, &entry_key(last));
     start..start.max(end + usize::from(found.is_some()))
+}
+
+/// Adds an entry whose ID is above all others, and returns the number of entries.
+pub(crate) fn append(store: &mut Store, stream: &mut Collection, id: Id, packed: &[u8]) -> usize {
+    stream.insert(store, (&entry_key(id), packed), &[GROUP]) + 1 - FIRST_ENTRY_RANK
 }
 
 /// The number of entries.
@@ -148,7 +164,7 @@ impl Meta {
     }
 
     /// Reads it, with the cursor for [`Meta::put_at`].
-    #[inline]
+    #[inline(always)]
     pub(crate) fn locate(store: &Store, stream: &Collection) -> (Cursor, Meta) {
         let (cursor, value) = stream.locate(store, &[META]);
         (cursor, Meta::decode(value))
@@ -235,6 +251,14 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
+    fn decode(value: &[u8]) -> Delivery {
+        Delivery {
+            time: delivery_time(value),
+            count: BigEndian::read_i64(&value[NUMBER_BYTES..]),
+            consumer: value[2 * NUMBER_BYTES..].to_vec(),
+        }
+    }
+
     /// An entry that `XNACK` has released belongs to no consumer. Its time is negative, and orders
     /// it among the others that were released.
     pub(crate) fn released(store: &mut Store, count: i64) -> Delivery {
@@ -302,8 +326,8 @@ pub(crate) struct Group {
 
 impl Group {
     /// The key of the group with this name.
-    pub(crate) fn key(name: &[u8]) -> Vec<u8> {
-        [&[GROUP], name].concat()
+    pub(crate) fn key(name: &[u8]) -> Built {
+        joined([&[GROUP], name])
     }
 
     /// Reads a group from its entry.
@@ -329,20 +353,19 @@ impl Group {
 
     /// Writes its position, which creates the group.
     pub(crate) fn put(&self, store: &mut Store, stream: &mut Collection) {
-        let mut head = self.entries_read.unwrap_or(-1).to_be_bytes().to_vec();
-        head.extend(self.has_time_index.then_some(0));
-        stream.put(store, &Group::key(&self.name), &with_id(&head, self.last));
+        let read = self.entries_read.unwrap_or(-1).to_be_bytes();
+        let flag = &[0][..usize::from(self.has_time_index)];
+        stream.put(
+            store,
+            &Group::key(&self.name),
+            &joined([&read, flag, &self.last.to_be_bytes()]),
+        );
     }
 
-    fn inner(&self, section: u8, rest: &[u8]) -> Vec<u8> {
-        // The name's length takes at most three bytes.
-        let mut key = Vec::with_capacity(5 + self.name.len() + rest.len());
-        key.push(IN_GROUP);
-        varint::push(&mut key, self.name.len());
-        key.extend_from_slice(&self.name);
-        key.push(section);
-        key.extend_from_slice(rest);
-        key
+    fn inner(&self, section: u8, rest: &[u8]) -> Built {
+        let mut head = [IN_GROUP; 1 + varint::MOST_BYTES];
+        let end = varint::write(&mut head, 1, self.name.len());
+        joined([&head[..end], &self.name, &[section], rest])
     }
 
     /// The ranks of its consumers.
@@ -368,7 +391,7 @@ impl Group {
     }
 
     /// The key of one of its consumers.
-    pub(crate) fn consumer_key(&self, consumer: &[u8]) -> Vec<u8> {
+    pub(crate) fn consumer_key(&self, consumer: &[u8]) -> Built {
         self.inner(CONSUMER, consumer)
     }
 
@@ -430,7 +453,7 @@ impl Group {
     }
 
     /// The key of a delivery in the index by time.
-    pub(crate) fn time_key(&self, time: i64, id: Id) -> Vec<u8> {
+    pub(crate) fn time_key(&self, time: i64, id: Id) -> Built {
         with_id(&self.inner(BY_TIME, &(time ^ i64::MIN).to_be_bytes()), id)
     }
 
@@ -441,7 +464,7 @@ impl Group {
         start..end
     }
 
-    fn pending_prefix(&self, consumer: Option<&[u8]>) -> Vec<u8> {
+    fn pending_prefix(&self, consumer: Option<&[u8]>) -> Built {
         match consumer {
             Some(consumer) => self.inner(BY_CONSUMER, &pack([consumer])),
             None => self.inner(DELIVERY, b""),
@@ -461,12 +484,7 @@ impl Group {
 
     /// The delivery of an entry, if it is pending.
     pub(crate) fn delivery(&self, store: &Store, stream: &Collection, id: Id) -> Option<Delivery> {
-        let value = stream.get(store, &with_id(&self.pending_prefix(None), id))?;
-        Some(Delivery {
-            time: delivery_time(value),
-            count: BigEndian::read_i64(&value[NUMBER_BYTES..]),
-            consumer: value[2 * NUMBER_BYTES..].to_vec(),
-        })
+        stream.get(store, &with_id(&self.pending_prefix(None), id)).map(Delivery::decode)
     }
 
     /// The delivery at a rank from [`Group::pending`].
@@ -519,18 +537,14 @@ impl Group {
             true => with_id(&self.inner(RELEASED, b""), id),
             false => with_id(&self.pending_prefix(Some(&delivery.consumer)), id),
         };
-        let old = self.delivery(store, stream, id);
+        let old = stream.get(store, &key).map(Delivery::decode);
         let existed = old.as_ref().is_some_and(|old| stream.remove(store, &index_key(old)));
         if self.has_time_index {
             old.inspect(|old| _ = stream.remove(store, &self.time_key(old.time, id)));
             new.as_ref().inspect(|new| _ = stream.put(store, &self.time_key(new.time, id), b""));
         }
         if let Some(new @ Delivery { time, count, consumer }) = &new {
-            stream.put(
-                store,
-                &key,
-                &[&time.to_be_bytes()[..], &count.to_be_bytes(), consumer].concat(),
-            );
+            stream.put(store, &key, &joined([&time.to_be_bytes(), &count.to_be_bytes(), consumer]));
             stream.put(store, &index_key(new), b"");
         } else {
             stream.remove(store, &key);

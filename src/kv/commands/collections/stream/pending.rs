@@ -25,7 +25,7 @@ pub(crate) fn acknowledge(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let count = call.change_each(&mut stream, &args[2..], |store, stream, word| {
         group.set_delivery(store, stream, parse_id(word, 0).unwrap_or(0), None)
     })?;
-    call.save_unwatched(&stream, "");
+    call.save_unwatched(&mut stream, "");
     Ok(Reply::count(count))
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn release(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         group.set_delivery(store, stream, id, Some(delivery));
         true
     })?;
-    call.save_unwatched(&stream, "");
+    call.save_unwatched(&mut stream, "");
     Ok(Reply::count(released))
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn set(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         Ok(())
     })?;
     group.import_consumer(call.store_mut(), &mut stream, consumer, times);
-    call.save_unwatched(&stream, "");
+    call.save_unwatched(&mut stream, "");
     Ok(Reply::OK)
 }
 

@@ -213,7 +213,7 @@ pub(crate) fn configure(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         let ids = ranks_from(call.store(), &stream, BY_NAME);
         call.remove_runs(&mut stream, ids, |job| (job.first, usize::MAX))?;
         State { producers: 0, ..new }.put(call.store_mut(), &mut stream);
-        call.save_unwatched(&stream, "");
+        call.save_unwatched(&mut stream, "");
     }
     Ok(Reply::OK)
 }
@@ -235,6 +235,6 @@ pub(crate) fn record(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             "ERR IID already exists for this producer with a different stream ID",
         )?,
     }
-    call.save_unwatched(&stream, "");
+    call.save_unwatched(&mut stream, "");
     Ok(Reply::OK)
 }

@@ -137,7 +137,7 @@ impl<'a> Reading<'a> {
         if !claims.is_searched {
             let search = Search { now, min_idle, count: self.count.min(CLAIMED_ENTRIES) };
             claims.search(call.executor.store_mut(), &mut stream, group, search);
-            call.save_unwatched(&stream, "");
+            call.save_unwatched(&mut stream, "");
             return Ok(false);
         }
         for _ in 0..STEP_ENTRIES {
@@ -151,7 +151,7 @@ impl<'a> Reading<'a> {
             let new = Delivery { time: now, count: old.count.saturating_add(1), consumer };
             group.set_delivery(call.store_mut(), &mut stream, id, Some(new));
         }
-        call.save_unwatched(&stream, "");
+        call.save_unwatched(&mut stream, "");
         Ok(call.job.out.is_full() || call.job.state::<Claims>().idle.is_empty())
     }
 
@@ -225,7 +225,7 @@ impl<'a> Reading<'a> {
             group.put(call.store_mut(), &mut stream);
             let has_joined =
                 group.touch(call, &mut stream, consumer, is_new && call.job.out.count > 0);
-            call.save_unwatched(&stream, if has_joined { "xgroup-createconsumer" } else { "" });
+            call.save_unwatched(&mut stream, if has_joined { "xgroup-createconsumer" } else { "" });
         }
         Ok(call.job.out.count - done < STEP_ENTRIES || call.job.out.is_full())
     }
