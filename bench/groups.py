@@ -25,10 +25,13 @@ import servers
 from queues import (
     BULLMQ,
     BULLMQ_10_KB,
+    CONSUMER_GROUP,
     LIBRARIES,
     Library,
+    add_backlog,
     rate_and_cpu,
     rate_cpu_and_traffic,
+    run_jobs,
     time_and_cpu_of_move,
 )
 from ratios import RATE, Row
@@ -59,11 +62,11 @@ HEADLINE = [
 # The leader's CPU time per command, as a multiple of a single Valkey's.
 CPU_TARGETS = {"SET, 50 clients": 1.0, "SET, pipeline 16": 0.8, "GET, pipeline 16": 1.0, "SET 1 KiB, pipeline 16": 1.0}
 # A queue's rate and the leader's CPU time against a single Valkey, and its peer bytes against Valkey with replicas.
-QUEUE_TARGETS = {BULLMQ: (0.53, 1.6, 0.0), BULLMQ_10_KB: (0.0, 0.0, 2.1)}
+QUEUE_TARGETS = {BULLMQ: (0.65, 1.4, 0.0), BULLMQ_10_KB: (0.0, 0.0, 2.1)}
 # With --packaged, these replace the targets above.
 PACKAGED_HEADLINE_TARGETS = {"SET, 1 client, p50": 1.4}
 PACKAGED_CPU_TARGETS = CPU_TARGETS | {"GET, pipeline 16": 0.9}
-PACKAGED_QUEUE_TARGETS = QUEUE_TARGETS | {BULLMQ: (0.6, 1.3, 0.0)}
+PACKAGED_QUEUE_TARGETS = QUEUE_TARGETS | {BULLMQ: (0.65, 1.3, 0.0)}
 # Name, rkv-bench flags and percentile.
 EQUALS = [
     ("SET, 1 client, p50", "-w set --clients 1", "p50"),
@@ -228,6 +231,29 @@ def queues(run: Run) -> Iterator[Row]:
         yield from on_each_route(run, name, "ms", partial(time_and_cpu_of_move, jobs), (2.5, 0))
 
 
+def backlog(run: Run) -> Iterator[Row]:
+    """Run the queues through the proxy and with a password, while --keys other jobs wait."""
+    names = {library: library.describe(run.options.jobs) for library in [*LIBRARIES, CONSUMER_GROUP]}
+    wanted = [it for it, name in names.items() if not it.payload_kb and run.options.only in name]
+    if Valkey not in run.kinds or not (wanted := [it for it in wanted if run.library_version(names[it], it)]):
+        return
+    cluster, valkey = run.start(RaftkvRecommended, 0), run.start(ValkeyWithPassword, 0)
+    routes: dict[str, tuple[Server, str]] = {cluster.name: (cluster, cluster.proxy), valkey.name: (valkey, valkey.leader())}
+    for server, _ in routes.values():
+        add_backlog(server, run.options.keys)
+
+    def sample(library: Library, cpu: Row, label: str) -> float:
+        rate, used = run_jobs(library, library.jobs(run.options.jobs), *routes[label])
+        cpu.samples[label].append(used)
+        return rate
+
+    for library in wanted:
+        name = f"{names[library]}, beside {run.options.keys:,} waiting jobs"
+        cpu = Row(f"{name}, leader's CPU per job", "µs", {label: [] for label in routes}, Valkey.name)
+        yield run.compare(name, {it: (routes[it][0], partial(sample, library, cpu, it)) for it in routes}, Valkey.name)
+        yield cpu
+
+
 def headline(run: Run) -> Iterator[Row]:
     if not (rows := [row for row in HEADLINE if run.options.only in row[0]]):
         return
@@ -365,7 +391,7 @@ def script(run: Run) -> Iterator[Row]:
     if run.options.only in (name := "Rate-limit script, one key, all nodes"):
         running = run.start_available([Raftkv, Valkey], run.options.keys)
         cases: Cases = {one.name: (one, partial(loads.rate_limit, one, run.options.seconds)) for one in running}
-        yield run.compare(name, cases, Valkey.name, 0.7)
+        yield run.compare(name, cases, Valkey.name, 0.8)
 
 
 def distant(run: Run) -> Iterator[Row]:
@@ -702,8 +728,8 @@ def limited(run: Run) -> Iterator[Row]:
 
 
 GROUPS = (
-    recommended, queues, equals, headline, followers, http, tls, script, distant, zones, faults, proxy, collections,
-    commands, copies, memory, large, checks, limited,
+    recommended, queues, backlog, equals, headline, followers, http, tls, script, distant, zones, faults, proxy,
+    collections, commands, copies, memory, large, checks, limited,
 )
 ALL = {group.__name__: group for group in GROUPS}
 

@@ -3,7 +3,7 @@
 Each library has a driver in drivers/, which takes a port on 127.0.0.1 and a number of jobs. The driver
 enqueues all jobs, then starts one worker and waits until the queue is empty. It prints the duration
 of both phases as JSON, without the time that its processes take to start and stop. Unless every job
-ran exactly once, it exits with an error instead.
+ran exactly once, it exits with an error instead. BENCH_PASSWORD has the password, if one is needed.
 """
 
 import json
@@ -19,7 +19,7 @@ from pathlib import Path
 
 import loads
 from proxies import port_of
-from servers import Failed, Server, ask
+from servers import PASSWORDS, Failed, Server, ask
 
 HERE = Path(__file__).resolve().parent
 ENVIRONMENT = {"NODE_PATH": str(HERE.parent / "target/ci-node/node_modules"), **os.environ}
@@ -42,6 +42,17 @@ for first = 1, #jobs, 7000 do
 end
 return #jobs
 """
+# Each job has a hash, and a place in a list, in Sidekiq's schedule and in a stream.
+ADD_BACKLOG = """
+for job = tonumber(ARGV[1]), tonumber(ARGV[2]) do
+  redis.call('HSET', 'backlog:' .. job, 'name', 'record', 'data', '{"number":' .. job .. '}')
+  redis.call('LPUSH', 'backlog:wait', job)
+  redis.call('ZADD', 'schedule', 1e10 + job, job)
+  redis.call('XADD', 'backlog:events', '*', 'job', job)
+end
+return redis.call('XLEN', 'backlog:events')
+"""
+BACKLOG_STEP = 5000
 COUNT_MISPLACED = """
 local misplaced = 0
 for index, job in ipairs(redis.call('LRANGE', KEYS[1], 0, -1)) do
@@ -109,14 +120,23 @@ LIBRARIES = [
         share=0.5,
     ),
 ]
+CONSUMER_GROUP = Library(
+    "Consumer group",
+    "node",
+    "group_jobs.js",
+    ("-p", "'with ioredis ' + require('ioredis/package.json').version"),
+    "npm install --prefix target/ci-node ioredis, or set NODE_PATH",
+    share=1,
+)
 
 
-def run_program(command: list[str]) -> str:
+def run_program(command: list[str], password: str = "") -> str:
     """Return a program's output. Its worker processes are killed with it, even after a timeout."""
     # Files, because an orphaned worker would keep a pipe open.
     with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
+        environment = {**ENVIRONMENT, "BENCH_PASSWORD": password}
         process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=output, stderr=errors, env=ENVIRONMENT, start_new_session=True
+            command, stdin=subprocess.DEVNULL, stdout=output, stderr=errors, env=environment, start_new_session=True
         )
         try:
             process.wait(loads.TIMEOUT_SECONDS)
@@ -137,18 +157,33 @@ def clear(server: Server) -> None:
     server.settle()
 
 
-def rate_and_cpu(library: Library, jobs: int, server: Server, endpoint: str) -> tuple[float, float]:
+def add_backlog(server: Server, jobs: int) -> None:
+    for first in range(1, jobs + 1, BACKLOG_STEP):
+        loads.integer(server, "EVAL", ADD_BACKLOG, "0", str(first), str(min(first + BACKLOG_STEP - 1, jobs)))
+    loads.expect(server, "XLEN backlog:events", jobs)
+    if (reply := ask(server.leader(), "XGROUP", "CREATE", "backlog:events", "workers", "0", timeout=30)) != "+OK":
+        raise Failed(f"XGROUP CREATE: {reply}")
+    server.settle()
+
+
+def run_jobs(library: Library, jobs: int, server: Server, endpoint: str) -> tuple[float, float]:
     """Return thousands of jobs per second over both phases, and the leader's CPU time per job in µs."""
 
     def drive() -> float:
         driver = str(HERE / "drivers" / library.driver)
         payload = [str(1000 * library.payload_kb)] if library.payload_kb else []
-        report = json.loads(run_program([library.interpreter, driver, str(port_of(endpoint)), str(jobs), *payload]))
+        command = [library.interpreter, driver, str(port_of(endpoint)), str(jobs), *payload]
+        report = json.loads(run_program(command, PASSWORDS.get(endpoint, "")))
         return float(report["enqueue_seconds"] + report["drain_seconds"])
 
-    clear(server)
     seconds, cpu = loads.leader_cpu(server, drive)
     return jobs / seconds / 1000, cpu / jobs
+
+
+def rate_and_cpu(library: Library, jobs: int, server: Server, endpoint: str) -> tuple[float, float]:
+    """Return the figures of `run_jobs` on an emptied server."""
+    clear(server)
+    return run_jobs(library, jobs, server, endpoint)
 
 
 def rate_cpu_and_traffic(library: Library, jobs: int, server: Server, endpoint: str) -> tuple[float, float, float]:

@@ -22,7 +22,7 @@ if (![port, jobs, payloadBytes ?? 1].every((value) => Number.isInteger(value) &&
 const filler = randomBytes(payloadBytes ?? 0).toString("base64");
 // Each job has a different payload. JSON omits an undefined one.
 const payloadOf = (number) => payloadBytes && `${number}:${filler}`.slice(0, payloadBytes);
-const connection = { host: "127.0.0.1", port };
+const connection = { host: "127.0.0.1", port, password: process.env.BENCH_PASSWORD };
 const name = `bench-${randomBytes(4).toString("hex")}`;
 const runs = new Uint32Array(jobs);
 let added = 0;

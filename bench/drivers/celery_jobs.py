@@ -79,7 +79,7 @@ def verify(url: str, numbers: list[int], jobs: int) -> None:
 
 
 def main(port: int, jobs: int) -> None:
-    url = f"redis://127.0.0.1:{port}"
+    url = f"redis://:{os.environ.get('BENCH_PASSWORD', '')}@127.0.0.1:{port}"
     with tempfile.NamedTemporaryFile("r") as runs:
         enqueue_seconds = enqueue(define_task(url, Path(runs.name)), jobs)
         drain(url, Path(runs.name), jobs)

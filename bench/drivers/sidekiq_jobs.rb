@@ -66,7 +66,7 @@ end
 
 def main
   abort "usage: ruby sidekiq_jobs.rb PORT JOBS" unless ARGV.size == 2 && ARGV.all?(/\A[1-9]\d*\z/)
-  url, jobs = "redis://127.0.0.1:#{ARGV[0]}", ARGV[1].to_i
+  url, jobs = "redis://:#{ENV["BENCH_PASSWORD"]}@127.0.0.1:#{ARGV[0]}", ARGV[1].to_i
   Sidekiq.configure_client { |config| config.redis = { url: url, size: PRODUCERS } }
   enqueue_seconds = enqueue(jobs)
   records = Tempfile.create do |journal|
