@@ -124,6 +124,7 @@ install_reference_servers() {
   install_conda_program VALKEY_SERVER valkey-9 valkey-server=9.1.0 valkey-server
   install_conda_program RCLONE rclone rclone=1.73.3 rclone
   install_conda_program WEED seaweedfs seaweedfs=4.18 weed
+  install_conda_program ETCD_SERVER etcd etcd=3.4.16 etcd
 }
 
 # Usage: install_conda_program VARIABLE FOLDER PACKAGE PROGRAM. Exports the program's path.
