@@ -113,6 +113,8 @@ install_acceptance_tools() {
   pip install -q -c .ci/constraints.txt -r tests/acceptance/requirements-libraries.txt
   install_node_packages
   install_reference_servers
+  # Otherwise the first test that needs this program would compile it.
+  [ -z "${GO:-}" ] || tests/acceptance/etcd/go/build concurrency >/dev/null
 }
 
 # Debian lacks these servers or their versions. The tests that need one are skipped without it.
@@ -125,6 +127,9 @@ install_reference_servers() {
   install_conda_program RCLONE rclone rclone=1.73.3 rclone
   install_conda_program WEED seaweedfs seaweedfs=4.18 weed
   install_conda_program ETCD_SERVER etcd etcd=3.4.16 etcd
+  install_conda_program KUBE_APISERVER kubernetes-1.34 kubernetes-server=1.34.3 kube-apiserver
+  install_conda_program POSTGRES postgresql-18 postgresql=18.6 postgres
+  install_conda_program GO go-1.26 go-nocgo=1.26.3 go
 }
 
 # Usage: install_conda_program VARIABLE FOLDER PACKAGE PROGRAM. Exports the program's path.

@@ -1,0 +1,104 @@
+"""What the clients of a node see while it is cut off or hung, and afterwards."""
+
+import pytest
+import requests
+from etcd_calls import EVERYTHING, NO_LEADER, EtcdError, refused
+from etcd_servers import leader_of
+from faults import Network
+from grpc import StatusCode
+from harness import KIB, SMALL_LOG, TIMEOUT_S, paused, wait_for
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def relayed(new_cluster):
+    """Three nodes with a small log, leader first, and their network."""
+    cluster = new_cluster(3, SMALL_LOG)
+    network = Network(cluster)
+    return cluster.start().leader_first(), network
+
+
+def links(node, others):
+    return [link for other in others for link in ((node, other), (other, node))]
+
+
+def test_a_node_that_is_cut_off(relayed, connect):
+    (leader, follower, node), network = relayed
+    writer, patient, strict = connect(leader), connect(node), connect(node)
+    strict.metadata["hasleader"] = "true"
+    lease = strict.lease()
+    strict.Put(key=b"k", value=b"old")
+    assert strict.get(b"k") == b"old"
+    ending = [strict.watch(key=b"quiet"), strict.open("LeaseKeepAlive", ID=lease)]
+    assert ending[1].read().TTL > 0
+    staying = {start: patient.watch(**EVERYTHING, start_revision=start) for start in (3, 50)}
+    log_end = node.info()["raft_last_log_index"]
+
+    with network.cut(links(node, [leader, follower])):
+        writer.Put(key=b"k", value=b"new")
+        linearizable = patient.begin("Range", key=b"k")
+        for stream in ending:
+            with refused(*NO_LEADER):
+                stream.read()
+        with refused(*NO_LEADER):
+            strict.Put(key=b"refused")
+        with refused(*NO_LEADER):
+            strict.watch(key=b"k")
+        assert patient.get(b"k", serializable=True) == b"old"
+        assert patient.Status().leader == 0
+        health = requests.get(f"{node.url}/health", timeout=TIMEOUT_S)
+        assert (health.status_code, health.json()["health"]) == (503, "false")
+
+        def trims_log():
+            writer.put_all([b"filler"], bytes(16 * KIB))
+            return writer.revision() > 60 and leader.info()["raft_first_log_index"] > log_end + 50
+
+        wait_for("the leader to trim its log", trims_log)
+
+    # The node receives a snapshot. In etcd, watches then lost events or went back in time.
+    last = writer.Put(key=b"last").header.revision
+    for start, stream in staying.items():
+        revisions = [event.kv.mod_revision for event in stream.events_until(last)]
+        assert revisions == list(range(start, last + 1))
+    assert linearizable.exception() or linearizable.result().kvs[0].value == b"new"
+    assert writer.get(b"refused") is None
+
+
+def test_a_write_in_doubt_is_not_reported_as_refused(relayed, connect):
+    (leader, *others), network = relayed
+    client = connect(leader)
+    client.Put(key=b"first")
+    # The followers receive the entry, and commit it in the next term. The leader hears nothing.
+    with network.cut([(other, leader) for other in others]):
+        with pytest.raises(EtcdError) as caught:
+            client.Put(key=b"k", value=b"applied")
+        survivor = connect(leader_of(others))
+        if survivor.get(b"k"):
+            code, text = caught.value.args
+            assert code == StatusCode.UNAVAILABLE and text.startswith("etcdserver: request timed out")
+
+
+def test_a_leader_that_wakes_up_revokes_no_renewed_lease(new_store, connect):
+    """By the old leader's clock, both leases have expired. etcd revoked them all."""
+    cluster = new_store(3)
+    leader = leader_of(cluster.nodes)
+    others = [node for node in cluster.nodes if node is not leader]
+    client = connect(others[0])
+    renewed, abandoned = client.lease(8), client.lease(8)
+    client.Put(key=b"renewed", lease=renewed)
+    client.Put(key=b"abandoned", lease=abandoned)
+
+    def renew():
+        try:
+            assert client.LeaseKeepAlive(ID=renewed).TTL == 8
+            return client.get(b"abandoned") is None
+        except EtcdError as error:
+            assert error.args[0] == StatusCode.UNAVAILABLE
+
+    with paused([leader]):
+        leader_of(others)
+        wait_for("the abandoned lease to expire", renew)
+    leader.wait_healthy()
+    wait_for("a renewal", renew)
+    assert all(connect(node).keys(b"renewed") for node in cluster.nodes)
