@@ -175,10 +175,17 @@ function startHistory(signal) {
 /** @param {Record<string, any>} stats */
 function showSummary(stats) {
   const backupAge = stats.backup_age_seconds;
+  // The key space of etcd's API is at revision 1 until its first write.
+  const etcd = stats.etcd_revision > 1 && {
+    "etcd keys": stats.etcd_keys.toLocaleString(),
+    "etcd data": formatBytes(stats.etcd_bytes),
+    "etcd revision": `${stats.etcd_revision}`,
+  };
   const tiles = Object.entries({
     Keys: stats.keys.toLocaleString(),
     Data: formatBytes(stats.memory_used_bytes),
     "Memory limit": stats.memory_limit_bytes ? formatBytes(stats.memory_limit_bytes) : "none",
+    ...etcd,
     "Free disk": formatBytes(stats.disk_free_bytes),
     "Backup age": backupAge === undefined ? "no report" : formatDuration(Math.floor(backupAge)),
     Clients: stats.clients.toLocaleString(),

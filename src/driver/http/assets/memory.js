@@ -233,7 +233,7 @@ class MemoryView {
     const [isWhole, totalBytes] = [isEverything && !omitted, stats.memory_used_bytes];
     const restBytes = totalBytes - totalOf(scans).bytes;
     if (isWhole) this.#unaccountedBytes = Math.max(0, restBytes);
-    show(outcome, compare(totalBytes, restBytes, isWhole));
+    show(outcome, compare(totalBytes, restBytes, isWhole, stats.etcd_bytes));
   }
 
   #draw() {
@@ -304,14 +304,16 @@ function summary(scans) {
  * @param {number} totalBytes The server's total.
  * @param {number} restBytes What is left of it after the measured keys.
  * @param {boolean} isWhole Whether every key was measured.
+ * @param {number} etcdBytes The size of the keys of etcd's API, which no scan lists.
  */
-function compare(totalBytes, restBytes, isWhole) {
+function compare(totalBytes, restBytes, isWhole, etcdBytes) {
   const [total, rest] = [formatBytes(totalBytes), formatBytes(Math.abs(restBytes))];
   const errors = "errors in estimates, and changes during the scan";
   if (restBytes === 0) return "That is the server's total.";
   if (restBytes < 0) return `The server counts only ${total}: ${rest} is due to ${errors}.`;
   if (!isWhole) return `Of the server's ${total}, ${rest} is outside these keys.`;
-  const causes = `leases, replies kept for retries, ${errors}`;
+  const etcd = etcdBytes ? `the keys of etcd's API (${formatBytes(etcdBytes)}), ` : "";
+  const causes = `${etcd}leases, replies kept for retries, ${errors}`;
   return `Of the server's ${total}, ${rest} is not accounted for: ${causes}.`;
 }
 
