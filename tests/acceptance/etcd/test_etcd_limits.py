@@ -1,6 +1,7 @@
 """Large ranges and leases, invalid input, and the memory limit."""
 
 import itertools
+import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -62,6 +63,41 @@ def test_a_large_range_is_read_at_one_revision(new_node, connect):
         assert (page.count, page.more) == (len(keys) - first, first < 90_000)
 
 
+def test_a_range_of_many_pages_is_sorted_as_a_whole(server, connect):
+    client, keys = connect(server), numbered(6000)
+    order = random.Random(1).sample(range(len(keys)), len(keys))
+    values = {key: (b"%06d" % rank).ljust(KIB) for key, rank in zip(keys, order, strict=True)}
+    for first in range(0, len(keys), 100):
+        client.Txn(success=[put(key, values[key]) for key in keys[first : first + 100]])
+    for target, ascending in (("KEY", keys), ("VALUE", sorted(keys, key=values.get))):
+        for direction, limit in itertools.product(("ASCEND", "DESCEND"), (0, 1, 4000)):
+            expected = ascending[:: 1 if direction == "ASCEND" else -1][: limit or None]
+            options = {"sort_target": target, "sort_order": direction, "limit": limit}
+            response = client.Range(**EVERYTHING, **options, keys_only=True)
+            assert [(kv.key, kv.value) for kv in response.kvs] == [(key, b"") for key in expected]
+            assert (response.count, response.more) == (len(keys), limit > 0)
+    # Only the last pages have a key that passes the filter.
+    newest = client.Range(**EVERYTHING, min_mod_revision=client.revision(), limit=10)
+    assert [kv.key for kv in newest.kvs] == keys[-100:-90] and newest.more
+
+
+def test_deeply_nested_transactions_are_refused(node, connect_either):
+    def nest(depth):
+        operation = put(b"k")
+        for _ in range(depth):
+            operation = {"request_txn": {"success": [operation]}}
+        return operation["request_txn"]
+
+    client = connect_either(node)
+    assert client.Txn(**nest(32)).header.revision == 2
+    with refused(StatusCode.INVALID_ARGUMENT, "etcdserver: too many operations in txn request"):
+        client.Txn(**nest(34))
+    # This request is within protobuf's limit on depth, but its response would not be.
+    with pytest.raises(EtcdError, match="INVALID_ARGUMENT"):
+        client.Txn(**nest(49))
+    assert client.revision() == 2
+
+
 def attach(client, keys, ttl_s):
     """Return a lease that has all the keys, and the revision of the last put."""
     lease = client.lease(ttl_s)
@@ -112,7 +148,7 @@ def test_invalid_calls_leave_the_connection_usable(server, connect):
 
     assert code_of("/etcdserverpb.KV/Missing", b"") == StatusCode.UNIMPLEMENTED
     assert code_of("/missing.Service/Range", b"") == StatusCode.UNIMPLEMENTED
-    assert code_of("/etcdserverpb.KV/Put", b"\x0a\x7ftruncated") == StatusCode.INTERNAL
+    assert code_of("/etcdserverpb.KV/Put", b"\x0a\x7ftruncated") == StatusCode.INVALID_ARGUMENT
     for size in (3 * MIB, 20 * MIB):
         with pytest.raises(EtcdError) as caught:
             client.Put(key=b"k", value=bytes(size))

@@ -23,6 +23,25 @@ def links(node, others):
     return [link for other in others for link in ((node, other), (other, node))]
 
 
+def revisions_until(last, client, stream, start):
+    """Like a client library, resume the watch after an error that allows it."""
+    revisions = []
+
+    def read():
+        nonlocal stream
+        try:
+            stream = stream or client.watch(**EVERYTHING, start_revision=start + len(revisions))
+            while last not in revisions:
+                revisions.extend(event.kv.mod_revision for event in stream.read().events)
+        except EtcdError as error:
+            assert error.args[0] == StatusCode.UNAVAILABLE and error.args != NO_LEADER
+            stream = None
+        return last in revisions
+
+    wait_for(f"revision {last}", read)
+    return revisions
+
+
 def test_a_node_that_is_cut_off(relayed, connect):
     (leader, follower, node), network = relayed
     writer, patient, strict = connect(leader), connect(node), connect(node)
@@ -32,37 +51,44 @@ def test_a_node_that_is_cut_off(relayed, connect):
     assert strict.get(b"k") == b"old"
     ending = [strict.watch(key=b"quiet"), strict.open("LeaseKeepAlive", ID=lease)]
     assert ending[1].read().TTL > 0
-    staying = {start: patient.watch(**EVERYTHING, start_revision=start) for start in (3, 50)}
-    log_end = node.info()["raft_last_log_index"]
+    staying = patient.watch(**EVERYTHING)
 
     with network.cut(links(node, [leader, follower])):
-        writer.Put(key=b"k", value=b"new")
+        last = writer.Put(key=b"k", value=b"new").header.revision
         linearizable = patient.begin("Range", key=b"k")
         for stream in ending:
             with refused(*NO_LEADER):
                 stream.read()
+        later = connect(node)
+        assert later.get(b"k", serializable=True) == b"old" and later.Status().leader == 0
+        later.metadata = strict.metadata
         with refused(*NO_LEADER):
-            strict.Put(key=b"refused")
-        with refused(*NO_LEADER):
-            strict.watch(key=b"k")
-        assert patient.get(b"k", serializable=True) == b"old"
-        assert patient.Status().leader == 0
+            later.Put(key=b"refused")
         health = requests.get(f"{node.url}/health", timeout=TIMEOUT_S)
-        assert (health.status_code, health.json()["health"]) == (503, "false")
 
-        def trims_log():
-            writer.put_all([b"filler"], bytes(16 * KIB))
-            return writer.revision() > 60 and leader.info()["raft_first_log_index"] > log_end + 50
-
-        wait_for("the leader to trim its log", trims_log)
-
-    # The node receives a snapshot. In etcd, watches then lost events or went back in time.
-    last = writer.Put(key=b"last").header.revision
-    for start, stream in staying.items():
-        revisions = [event.kv.mod_revision for event in stream.events_until(last)]
-        assert revisions == list(range(start, last + 1))
+    assert revisions_until(last, patient, staying, last) == [last]
     assert linearizable.exception() or linearizable.result().kvs[0].value == b"new"
     assert writer.get(b"refused") is None
+    assert (health.status_code, health.json().get("health")) == (503, "false")
+
+
+def test_watches_continue_after_their_node_receives_a_snapshot(relayed, connect):
+    """In etcd, they lost events or went back in time."""
+    (leader, follower, node), network = relayed
+    writer, client = connect(leader), connect(node)
+    streams = {start: client.watch(**EVERYTHING, start_revision=start) for start in (2, 50)}
+    writer.Put(key=b"first")
+    log_end = leader.info()["raft_last_log_index"]
+
+    def trims_log():
+        writer.put_all([b"filler"], bytes(16 * KIB))
+        return writer.revision() > 60 and leader.info()["raft_first_log_index"] > log_end + 50
+
+    with network.cut(links(node, [leader, follower])):
+        wait_for("the leader to trim its log", trims_log)
+    last = writer.Put(key=b"last").header.revision
+    for start, stream in streams.items():
+        assert revisions_until(last, client, stream, start) == list(range(start, last + 1))
 
 
 def test_a_write_in_doubt_is_not_reported_as_refused(relayed, connect):

@@ -155,6 +155,23 @@ def test_other_users_need_the_grant(secured, dial, admin):
             client.call(call, **fields)
 
 
+def test_a_grant_of_some_subcommands_allows_no_others(secured, dial, admin):
+    admin.Put(key=b"k", value=b"1")
+    name = secured.add_user("~*", "+@all", "+etcd|page", "+etcd|read")
+    client = dial().log_in(name, PASSWORD)
+    assert client.get(b"k") == b"1"
+    for call, fields in (
+        ("Put", {"key": b"k"}),
+        ("DeleteRange", EVERYTHING),
+        ("Txn", {"success": [put(b"k")]}),
+        ("Compact", {"revision": admin.revision()}),
+        ("LeaseGrant", {"TTL": 60}),
+    ):
+        with refused(*DENIED):
+            client.call(call, **fields)
+    assert name.encode() in secured.nodes[1].call("ACL", "LOG", 1)[0]
+
+
 def test_key_patterns_apply(new_user, admin):
     admin.put_all([b"app/k", b"config/k", b"drop/k", b"exact", b"secret"], b"value")
     client = new_user("~app/*", "%R~config/*", "%W~drop/*", "~exact")

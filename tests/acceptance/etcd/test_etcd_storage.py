@@ -1,8 +1,9 @@
 """etcd's keys are apart from Redis's, but in the same log, snapshots and backups."""
 
 import pytest
+import requests
 from etcd_calls import COMPACTED, EVERYTHING, prefix, refused
-from harness import DEFAULT_ELECTIONS, KIB, MIB, wait_for
+from harness import DEFAULT_ELECTIONS, KIB, MIB, TIMEOUT_S, wait_for
 
 LEASE = 7
 
@@ -55,6 +56,21 @@ def test_redis_commands_neither_see_nor_touch_the_keys(node, connect):
     redis.call("SET", "k", "redis")
     client.DeleteRange(**EVERYTHING)
     assert redis.call("GET", "k") == b"redis"
+
+
+def test_the_size_and_the_revision_are_reported(node, connect):
+    client = connect(node)
+    client.put_all([b"a", b"b", b"c"], bytes(100 * KIB))
+    client.DeleteRange(key=b"c")
+
+    def stats():
+        return requests.get(f"{node.url}/stats", timeout=TIMEOUT_S).json()
+
+    wait_for("the revision", lambda: stats()["etcd_revision"] == 3)
+    # The size includes the history.
+    assert stats()["etcd_keys"] == 2 and stats()["etcd_bytes"] > 300 * KIB
+    assert client.Status().dbSize > 300 * KIB
+    assert "raftkv_etcd_revision 3" in requests.get(f"{node.url}/metrics", timeout=TIMEOUT_S).text
 
 
 def test_eviction_takes_only_redis_keys(new_node, connect):

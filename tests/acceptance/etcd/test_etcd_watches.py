@@ -1,12 +1,16 @@
 """Watch streams. Many of these cases are bugs that etcd's robustness tests have found in etcd."""
 
 import itertools
+import threading
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
-from etcd_calls import DELETE, EVERYTHING, PUT, prefix, put
-from harness import KIB, MIB
+from etcd_calls import DELETE, EVERYTHING, PUT, EtcdError, prefix, put
+from etcd_servers import leader_of
+from faults import spawn
+from harness import KIB, MIB, paused, wait_for
 
 # Without this, the client library buffers many megabytes for a stream that nobody reads.
 SMALL_WINDOW = {"grpc.http2.bdp_probe": 0}
@@ -116,17 +120,32 @@ def test_only_a_watch_that_allows_fragments_gets_them(server, connect, is_live):
     assert {it.header.revision for it in fragments} == {start}
 
 
+@contextmanager
+def asking_for_progress(stream):
+    """Like Kubernetes, ask repeatedly, because etcd ignores a request while a watch catches up."""
+    stop = threading.Event()
+
+    def ask():
+        stream.send(progress_request={})
+        while not stop.wait(0.02):
+            stream.send(progress_request={})
+
+    spawn(ask)
+    try:
+        yield
+    finally:
+        stop.set()
+
+
 def test_requested_progress_follows_the_events_that_it_covers(server, connect):
     client = connect(server)
     for _ in range(100):
         client.Put(key=b"busy", value=bytes(32 * KIB))
     last = client.Put(key=b"other").header.revision
-    stream, events = client.watch(key=b"busy", start_revision=1), []
-    stream.send(progress_request={})
-    while not is_progress(response := stream.read()):
-        events += response.events
-        # etcd ignores the request while a watch catches up.
-        stream.send(progress_request={})
+    stream, events = client.open("Watch", create_request={"key": b"busy", "start_revision": 1}), []
+    with asking_for_progress(stream):
+        while not is_progress(response := stream.read()):
+            events += response.events
     assert (response.watch_id, response.header.revision) == (-1, last)
     assert revisions(events) == list(range(2, last))
 
@@ -136,11 +155,10 @@ def test_a_watch_without_events_gets_requested_progress(server, connect):
     client = connect(server)
     client.Put(key=b"other")
     stream = client.watch(key=b"quiet", start_revision=1)
-    for _ in range(3):
-        revision = client.Put(key=b"other").header.revision
-        stream.send(progress_request={})
-        response = stream.read()
-        assert is_progress(response) and response.header.revision == revision
+    with asking_for_progress(stream):
+        for _ in range(3):
+            revision = client.Put(key=b"other").header.revision
+            wait_for("progress", lambda at=revision: stream.read().header.revision == at)
 
 
 @pytest.mark.slow
@@ -204,6 +222,33 @@ def test_a_slow_watcher_learns_of_a_compaction_and_skips_nothing(server, connect
         events += response.events
     assert revisions(events) == list(range(2, 2 + len(events)))
     assert last in revisions(events) or response.compact_revision == last
+
+
+def test_a_compaction_does_not_end_a_watch_that_has_caught_up(new_store, connect):
+    """The paused follower applies the writes and their compaction in one batch."""
+    nodes = new_store(3).nodes
+    leader = leader_of(nodes)
+    follower = next(node for node in nodes if node is not leader)
+    client = connect(leader)
+    idle, busy = (connect(follower).watch(key=key) for key in (b"idle", b"busy"))
+    with paused([follower]):
+        for _ in range(5):
+            revision = client.Put(key=b"busy").header.revision
+        client.Compact(revision=revision)
+    assert revisions(busy.events_until(revision)) == list(range(2, revision + 1))
+    idle.events_until(client.Put(key=b"idle").header.revision)
+
+
+def test_a_stopping_node_lets_a_slow_watcher_resume(node, connect):
+    stream = connect(node, options=SMALL_WINDOW).watch(key=b"k")
+    with connect(node) as client:
+        write_past_the_buffers(client)
+    node.stop()
+    with pytest.raises(EtcdError) as caught:
+        while stream.read():
+            pass
+    # After any other code, Go's client closes its watches for good.
+    assert caught.value.args[0].name in ("UNAVAILABLE", "INTERNAL")
 
 
 def test_concurrent_writers_and_watches_agree_on_one_history(trio, connect):

@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 import requests
@@ -51,6 +52,12 @@ def launch(cleanup, tmp_path):
     return start
 
 
+def without_scheme(nodes):
+    """In its calls to one member, etcdctl 3.4 sends the endpoint as `:authority`. With a scheme, that
+    is invalid HTTP/2, which raftkv refuses."""
+    return [SimpleNamespace(url=node.http_address) for node in nodes]
+
+
 def test_keys_and_transactions(trio):
     assert etcdctl(trio, "put", "app/a", "1") == "OK\n"
     revision = etcdctl_json(trio, "put", "app/b", "2")["header"]["revision"]
@@ -89,8 +96,8 @@ def test_members_and_their_health(trio):
     # A member without a name is shown as one that has not started.
     assert all(member["name"] for member in members)
 
-    answers = etcdctl_json(trio[:1], "endpoint", "status", "--cluster")
-    statuses = {it["Endpoint"]: it["Status"] for it in answers}
+    answers = etcdctl_json(without_scheme(trio), "endpoint", "status")
+    statuses = {f"http://{it['Endpoint']}": it["Status"] for it in answers}
     assert {url: it["header"]["member_id"] for url, it in statuses.items()} == ids
     assert {it["leader"] for it in statuses.values()} == {ids[leader_of(trio).url]}
     assert len({it["header"]["cluster_id"] for it in statuses.values()}) == 1
@@ -100,22 +107,22 @@ def test_members_and_their_health(trio):
     versions = requests.get(f"{trio[0].url}/version", timeout=TIMEOUT_S).json()
     assert versions["etcdserver"] == version and versions["etcdcluster"].endswith(".0")
 
-    etcdctl(trio, "endpoint", "health")
+    etcdctl(trio[:1], "endpoint", "health", "--cluster")
     assert etcdctl(trio, "alarm", "list") == etcdctl(trio, "alarm", "disarm") == ""
-    assert etcdctl(trio, "defrag").count("Finished defragmenting") == 3
+    assert etcdctl(without_scheme(trio), "defrag").count("Finished defragmenting") == 3
 
 
 def test_other_calls_name_our_own_command(trio, connect, tmp_path):
     node = trio[0]
     for arguments, own in (
-        (["snapshot", "save", tmp_path / "snapshot.db"], "snapshot save"),
+        (["snapshot", "save", tmp_path / "snapshot.db"], "rkv-cli"),
         (["user", "add", "app:password"], "ACL SETUSER"),
         (["role", "add", "app"], "ACL SETUSER"),
         (["member", "add", "new", f"--peer-urls=http://{node.peer_address}"], "RAFT ADD"),
         (["member", "remove", trio[1].id], "RAFT REMOVE"),
         (["endpoint", "hashkv"], "RAFT COMPARE"),
     ):
-        assert own in etcdctl([node], *arguments, fails=True), arguments
+        assert own in etcdctl(without_scheme([node]), *arguments, fails=True), arguments
     assert not (tmp_path / "snapshot.db").exists() and node.voters() == {1, 2, 3}
     for name in ("MoveLeader", "MemberPromote", "MemberUpdate", "AuthEnable", "UserList", "Downgrade"):
         with pytest.raises(EtcdError) as caught:
