@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 mod channels;
+mod etcd;
 mod integrity;
 mod listeners;
 mod memory;
@@ -19,6 +20,7 @@ mod sizes;
 mod snapshots;
 
 pub use channels::*;
+pub use etcd::*;
 pub use integrity::*;
 pub use listeners::*;
 pub use memory::*;

@@ -389,7 +389,7 @@ impl CommandSet {
     /// The version of release 0.8.0.
     pub const NINTH: CommandSet = CommandSet(9);
     /// The version of release 0.9.0.
-    pub(crate) const TENTH: CommandSet = CommandSet(10);
+    pub const TENTH: CommandSet = CommandSet(10);
 
     /// The version of the previous release, which is the oldest under which this build serves.
     pub const PREVIOUS: CommandSet = CommandSet::NINTH;

@@ -56,7 +56,9 @@ impl Digest {
 /// because a worker must be able to wait again.
 #[inline]
 pub fn is_repeatable(command: &Spec) -> bool {
-    command.has(Trait::ManagesSessions) || matches!(command.name, "lease|keepalive" | "script|load")
+    command.has(Trait::ManagesSessions)
+        || command.has(Trait::Etcd)
+        || matches!(command.name, "lease|keepalive" | "script|load")
 }
 
 /// Follows a connection's commands before they run, in order to find their digests.

@@ -3,7 +3,7 @@
 use super::table::flatten;
 use super::{Spec, Table};
 use crate::data::{
-    bitfield, bits, bounded_counter, compare, conditional, counters, describe, expiry,
+    bitfield, bits, bounded_counter, compare, conditional, counters, describe, etcd, expiry,
     get_and_modify, hyperloglog, keys, lcs, lease, lock, mirror, object, proxy, range, rename,
     scan, scoped, session, strings, substrings, swap, transaction, txn, upload,
 };
@@ -63,6 +63,7 @@ static NAMED: &[&[Spec]] = &[
     session::COMMANDS,
     mirror::COMMANDS,
     proxy::COMMANDS,
+    etcd::COMMANDS,
 ];
 
 /// Commands that exist only in the log.

@@ -24,3 +24,4 @@ pub(crate) const SET_6: CommandSet = CommandSet::SIXTH;
 /// The command set of release 0.6.0.
 pub(crate) const SET_7: CommandSet = CommandSet::SEVENTH;
 pub(crate) const SET_8: CommandSet = CommandSet::EIGHTH;
+pub(crate) const SET_10: CommandSet = CommandSet::TENTH;

@@ -107,6 +107,8 @@ pub enum Trait {
     GetOverHttp,
     /// It runs only after all earlier commands of its connection have been answered.
     AwaitsEarlier,
+    /// It belongs to etcd's API, whose keys are in no database and are shown to no monitor.
+    Etcd,
 
     // The remaining properties are for local commands.
     /// It may block or pause its connection, so the commands after it are routed separately.

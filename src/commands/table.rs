@@ -264,7 +264,9 @@ impl Table {
         if self.named(args)?.code == logged::TXN {
             return Err(CommandError::NotInMulti);
         }
-        Some(self.resolve(args)?).filter(|spec| spec.is_data()).ok_or(CommandError::NotInMulti)
+        Some(self.resolve(args)?)
+            .filter(|spec| spec.is_data() && !spec.has(Trait::Etcd))
+            .ok_or(CommandError::NotInMulti)
     }
 
     /// Whether a command can make the store grow. A `TXN` that only deletes cannot.

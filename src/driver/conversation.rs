@@ -169,7 +169,7 @@ impl Conversation {
 
     /// Whether more commands may be decoded before earlier ones are answered.
     pub fn can_decode_more(&self) -> bool {
-        let is_serial = self.awaits_memory || self.http().is_some();
+        let is_serial = self.awaits_memory || self.http().is_some_and(|it| !it.is_grpc());
         self.awaited < if is_serial { 1 } else { limits::CLIENT_AWAITED_COMMANDS }
     }
 
@@ -182,6 +182,20 @@ impl Conversation {
                 Reply::Error(format!("ERR {}", reason.2).into()).encode(Protocol::Resp2, output)
             }
             Wire::Framed(_) => {}
+        }
+    }
+
+    /// The client has closed its side. That may leave [`Session::has_input`] true.
+    pub fn end_input(&mut self, output: &mut Vec<u8>) {
+        if let Wire::Http(session) = &mut self.wire {
+            session.end_input(output);
+        }
+    }
+
+    /// Appends what the protocol sends before the node closes a connection.
+    pub fn close(&mut self, output: &mut Vec<u8>) {
+        if let Wire::Http(session) = &mut self.wire {
+            session.close(output);
         }
     }
 

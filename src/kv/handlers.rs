@@ -1,6 +1,6 @@
 //! Lists the files that have handlers.
 
-use crate::commands::{collections, data, server};
+use crate::commands::{collections, data, etcd, server};
 use crate::dispatch::{Handler, Handlers, list_subcommands};
 use crate::script;
 
@@ -19,6 +19,7 @@ pub static HANDLERS: Handlers = Handlers::new(&[
     collections::sorted_ranges::HANDLERS,
     collections::sorted_set::HANDLERS,
     collections::stream::HANDLERS,
+    etcd::HANDLERS,
     data::bitfield::HANDLERS,
     data::bits::HANDLERS,
     data::bounded_counter::HANDLERS,

@@ -154,6 +154,7 @@ impl StateMachine {
             skipped.into_iter().for_each(|revision| self.store.start_after(revision));
         }
         self.ancestry = self.ancestry.of_descendant(lineage);
+        self.store.note_lineage(lineage);
     }
 
     /// Starts applying an entry: advances the clock and removes some expired keys.

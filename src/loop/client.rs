@@ -285,7 +285,7 @@ impl Client {
     /// Whether it has no command outstanding, and at most the start of one.
     pub(super) fn is_idle(&self) -> bool {
         self.conversation.awaited() == 0
-            && self.conversation.held_bytes() < UNTRUSTED_READ_BYTES
+            && self.partial_bytes() < UNTRUSTED_READ_BYTES
             && !self.has_backlog()
     }
 
@@ -390,7 +390,7 @@ impl Client {
     /// How much may be read now. Input that is only buffered or discarded needs no allowance.
     pub(super) fn read_budget(&self, allowance: impl Allowance, taken_bytes: usize) -> usize {
         match self.phase == Phase::Open && self.skipped.is_none() && !self.account.is_paused() {
-            true => allowance(self.id, self.conversation.held_bytes(), taken_bytes),
+            true => allowance(self.id, self.partial_bytes(), taken_bytes),
             false => usize::MAX,
         }
     }
@@ -433,6 +433,10 @@ impl Client {
                 Ok(0) => {
                     self.readable = false;
                     self.read_ended = true;
+                    if self.phase == Phase::Open && self.is_http() {
+                        self.conversation
+                            .end_input(self.account.output.buffer(&mut shared.ledger.spares));
+                    }
                     if self.conversation.awaited() > 0 {
                         shared.half_closed.push(self.id);
                     }
@@ -606,6 +610,23 @@ impl Client {
         self.update_http_state(None, now);
     }
 
+    /// Like [`Client::close`], but first ends the calls of a gRPC client.
+    pub(super) fn dismiss(&mut self, now: Instant, shared: &mut Shared) {
+        if self.phase < Phase::Closing && self.is_grpc() {
+            self.conversation.close(self.account.output.buffer(&mut shared.ledger.spares));
+        }
+        self.close(now);
+    }
+
+    /// How much of its next command has arrived. A gRPC connection also holds its open calls and their output.
+    fn partial_bytes(&self) -> usize {
+        if self.is_grpc() { 0 } else { self.conversation.held_bytes() }
+    }
+
+    fn is_grpc(&self) -> bool {
+        self.conversation.http().is_some_and(Session::is_grpc)
+    }
+
     /// Starts closing. Replies that are already buffered are still written.
     pub(super) fn close(&mut self, now: Instant) {
         if self.phase < Phase::Closing {
@@ -703,9 +724,13 @@ impl Client {
     }
 
     /// Whether it has been inactive for `after` with no reply outstanding. Zero disables the
-    /// timeout, except for HTTP.
+    /// timeout, except for HTTP/1.
     pub(super) fn is_idle_for(&self, now: Instant, after: Duration) -> bool {
-        let after = if after.is_zero() && self.is_http() { HTTP_IDLE_TIMEOUT } else { after };
+        let after = if after.is_zero() && self.is_http() && !self.is_grpc() {
+            HTTP_IDLE_TIMEOUT
+        } else {
+            after
+        };
         let is_owed = self.conversation.awaited() > 0;
         !after.is_zero() && !is_owed && now.since(self.last_active) >= after
     }

@@ -179,9 +179,9 @@ impl Clients {
         sockets::tune_client(&stream);
         let token = Token(self.first_token + self.slots.vacant_key());
         registry.register(&mut stream, token, Interest::READABLE).ok()?;
-        let tls = self.tls.as_ref().filter(|_| port != Port::Unix).map(|tls| {
-            let mode = if port == Port::Http { tls.settings.http } else { tls.settings.client };
-            (&tls.for_clients, mode)
+        let tls = self.tls.as_ref().filter(|_| port != Port::Unix).map(|tls| match port {
+            Port::Http => (&tls.for_http, tls.settings.http),
+            _ => (&tls.for_clients, tls.settings.client),
         });
         let stream = Stream::Socket(Transport::accepted(stream, tls));
         Some(self.insert(port, stream, conversation, [address, local_address], now))
@@ -380,7 +380,8 @@ impl Clients {
     pub(super) fn push(&mut self, id: ClientId, bytes: &Bytes, now: Instant) {
         if let Some(client) = lookup(&mut self.slots, id) {
             client.push(now, bytes, &mut self.shared);
-            if client.wants_flush() && !client.in_dirty && !client.in_pushed {
+            // A flush also reports the push as drained, and one to etcd's API may have written nothing.
+            if (client.wants_flush() || client.is_http()) && !client.in_dirty && !client.in_pushed {
                 client.in_pushed = true;
                 self.pushed.push_back(id);
             }
@@ -392,7 +393,7 @@ impl Clients {
     /// Closes a connection once its buffered replies are written.
     pub(super) fn close(&mut self, id: ClientId, now: Instant) {
         if let Some(client) = lookup(&mut self.slots, id) {
-            client.close(now);
+            client.dismiss(now, &mut self.shared);
             self.settle(id);
         }
     }

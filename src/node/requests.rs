@@ -112,15 +112,21 @@ impl Requests {
         self.long.push((mark, args));
     }
 
-    /// Adds the only command that this client has in flight.
-    pub fn push_http(&mut self, client: ClientId, count: u32, args: Vec<u8>, context: HttpContext) {
+    /// Adds a command from the HTTP port. A context must not differ from that of a command in flight.
+    pub fn push_http(
+        &mut self,
+        client: ClientId,
+        count: u32,
+        args: Vec<u8>,
+        context: impl Into<Option<HttpContext>>,
+    ) {
         if args.len() > scaled(limits::COPIED_COMMAND_BYTES) {
             self.push_long(client, None, count, args.into());
         } else {
             self.arena().extend_from_slice(&args);
             self.push_command(client, count);
         }
-        self.http.push((client, context));
+        self.http.extend(context.into().map(|context| (client, context)));
     }
 
     pub(crate) fn http_contexts(&self) -> &[(ClientId, HttpContext)] {

@@ -208,6 +208,11 @@ impl Decoder {
         }
     }
 
+    /// The bytes that have not been decoded.
+    pub fn unread(&self) -> &[u8] {
+        &self.input[self.consumed..]
+    }
+
     /// The buffered part of the next requests.
     pub fn held_bytes(&self) -> usize {
         self.input.len() - self.consumed + self.request.held_bytes()

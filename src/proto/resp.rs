@@ -588,12 +588,13 @@ impl<'a> Line<'a> {
 }
 
 /// Whether an inline command is a line of an HTTP request. Redis detects `POST` and `Host:`. This
-/// also detects `GET path HTTP/1.x`, which is never a valid `GET` command.
+/// also detects `GET path HTTP/1.x`, which is never a valid `GET` command, and the preface of HTTP/2.
 fn is_http(args: Args<'_>) -> bool {
     let name = args.get(0).unwrap_or_default();
     if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
         return true;
     }
-    let is_get = name.eq_ignore_ascii_case(b"get") && args.len() == 3;
-    is_get && args.get(2).is_some_and(|word| word.starts_with(b"HTTP/1."))
+    let version: &[u8] = if name == b"PRI" { b"HTTP/2." } else { b"HTTP/1." };
+    let is_request = (name == b"PRI" || name.eq_ignore_ascii_case(b"get")) && args.len() == 3;
+    is_request && args.get(2).is_some_and(|word| word.starts_with(version))
 }

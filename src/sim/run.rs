@@ -44,6 +44,7 @@ pub const STRIKES: &[&str] = &[
     "crash-in-start",
     "deaf-client",
     "dripping-client",
+    "etcd-message",
     "fail-stop",
     "failed-start",
     "file-repaired",
@@ -172,6 +173,7 @@ pub(crate) const INVARIANTS: &[&str] = &[
     "known-commands",
     "watch-lossless",
     "watch-atomic",
+    "etcd-model",
     "reply-matches",
     "script-state",
     "watch-aborts",
@@ -405,6 +407,7 @@ fn run_phases(world: &mut World) {
     check_expiry(world, Duration::from_millis(timeout_ms));
     converge(world, Duration::from_millis(timeout_ms));
     await_watchers(world, Duration::from_millis(timeout_ms));
+    world.await_etcd_watches(Duration::from_millis(timeout_ms));
     world.check_applications(Duration::from_millis(timeout_ms));
     world.check_library(Duration::from_millis(timeout_ms));
     // 4. Every reply must be one that a single fault-free node could have given.

@@ -60,6 +60,8 @@ settings! {
     watchers = 0,
     /// How many of the watchers use `KREAD` on every other connection.
     change_readers = 0,
+    /// Clients of etcd's API, each with a watch.
+    etcd_clients = 0,
     /// Clients that send the commands that other workloads do not cover. From the third on, they
     /// coordinate through locks, transactions, messages and users.
     visitors = 0,

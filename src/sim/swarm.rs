@@ -14,7 +14,7 @@ use super::faults::{
     client_outages, lagging_clock, leader_isolation, membership_churn, partial_healing, upgrades,
 };
 use super::script::{Fault, Kind, Script, Settings};
-use super::workload::{coordinators, misc_clients, watchers};
+use super::workload::{coordinators, etcd, misc_clients, watchers};
 use super::world::proxy;
 
 /// Makes this RNG independent of the world's, which uses the same seed.
@@ -78,6 +78,7 @@ pub fn script(seed: u64) -> Script {
     membership_churn::configure(seed, &mut settings);
     leader_isolation::configure(seed, &mut settings);
     watchers::configure(seed, &mut settings);
+    etcd::configure(seed, &mut settings);
     misc_clients::configure(seed, &mut settings);
     upgrades::configure(seed, &mut settings);
     coordinators::configure(seed, &mut settings);

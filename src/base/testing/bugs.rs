@@ -313,6 +313,12 @@ mutations! {
         "CLIENT LIST leaves out the answers of the other nodes.",
     EvictsChangedKey = "evicts-changed-key":
         "An eviction deletes a key that was written after the leader chose it.",
+    EtcdLeaseEndsByKeys = "etcd-lease-ends-by-keys":
+        "Each key of one of etcd's leases is deleted in a revision of its own.",
+    EtcdProgressOvertakes = "etcd-progress-overtakes":
+        "A watch stream reports progress although a watcher still has events to get.",
+    EtcdPagesMixRevisions = "etcd-pages-mix-revisions":
+        "Each page of a range is read at the revision that is then the latest.",
 }
 
 #[cfg(feature = "testing")]

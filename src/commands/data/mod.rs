@@ -8,6 +8,7 @@ pub mod conditional;
 pub mod counters;
 pub mod decimal;
 pub mod describe;
+pub(crate) mod etcd;
 pub mod expiry;
 pub mod get_and_modify;
 pub mod hyperloglog;

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use raftkv_base::types::Term;
 use raftkv_node::HttpContext;
 use raftkv_proto::http::Request;
 use raftkv_proto::otlp::TraceParent;
@@ -19,6 +20,8 @@ pub struct Policy {
     pub requires_auth: bool,
     /// The node is about to stop, so every response closes its connection.
     pub is_closing: bool,
+    /// The node's term, for the responses of etcd's API.
+    pub term: Term,
 }
 
 pub(super) fn context(request: &Request) -> Result<HttpContext, Response> {

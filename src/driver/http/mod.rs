@@ -5,11 +5,15 @@
 //!
 //! A write whose conditions no command can express takes two commands: it reads the key's revision,
 //! then writes only if the key still has that revision. If it does not, the write starts over.
+//!
+//! The calls of etcd's API can take any number of commands; see [`etcd`]. A connection that starts with
+//! the preface of HTTP/2 serves only those, as gRPC.
 
 mod batch;
 mod collections;
 mod conditions;
 mod coordination;
+mod etcd;
 mod guard;
 mod json;
 mod render;
@@ -19,6 +23,7 @@ mod watch;
 
 use bytes::Bytes;
 use conditions::Conditions;
+use etcd::{Connection, Ending, Gateway};
 pub use guard::Policy;
 use raftkv_base::limits;
 use raftkv_proto::http::{BODY_BYTES, Decoder, Invalid, Request};
@@ -67,6 +72,8 @@ enum State {
     /// A two-step write waits to submit its next command, with the revision that it has read.
     Resuming(Option<u64>),
     Streaming,
+    Gateway(Box<Gateway>),
+    Grpc(Box<Connection>),
     Closed,
 }
 
@@ -76,7 +83,12 @@ impl Session {
     }
 
     pub(crate) fn held_bytes(&self) -> usize {
-        self.decoder.held_bytes() + self.two_step_write.as_ref().map_or(0, Request::held_bytes)
+        self.decoder.held_bytes()
+            + match &self.state {
+                State::Gateway(gateway) => gateway.held_bytes(),
+                State::Grpc(connection) => connection.held_bytes(),
+                _ => self.two_step_write.as_ref().map_or(0, Request::held_bytes),
+            }
     }
 
     /// The declared length of the body that is arriving or that a two-step write keeps, or 0 if
@@ -88,8 +100,52 @@ impl Session {
     }
 
     pub fn has_input(&self) -> bool {
-        self.has_input && matches!(self.state, State::Reading)
-            || matches!(self.state, State::Resuming(_))
+        match &self.state {
+            State::Reading => self.has_input,
+            State::Resuming(_) => true,
+            State::Gateway(gateway) => gateway.has_command(),
+            State::Grpc(connection) => connection.has_command(),
+            _ => false,
+        }
+    }
+
+    /// Whether it can have many commands in flight, and may stay idle for long.
+    pub fn is_grpc(&self) -> bool {
+        matches!(self.state, State::Grpc(_))
+    }
+
+    /// The client has closed its side. A call that waits for a lock then leaves its queue.
+    pub(crate) fn end_input(&mut self, out: &mut Vec<u8>) {
+        match &mut self.state {
+            State::Gateway(gateway) => {
+                gateway.cancel();
+                let body = self.advance_gateway(out);
+                out.extend_from_slice(&body);
+            }
+            _ => self.close(out),
+        }
+    }
+
+    /// The node is closing the connection.
+    pub(crate) fn close(&mut self, out: &mut Vec<u8>) {
+        if let State::Grpc(connection) = &mut self.state {
+            connection.close(out);
+        }
+    }
+
+    /// Continues a call of the JSON gateway. Like [`Session::answer`], it returns a body that must follow.
+    fn advance_gateway(&mut self, out: &mut Vec<u8>) -> Bytes {
+        let State::Gateway(gateway) = &mut self.state else { return Bytes::new() };
+        self.has_input = self.decoder.held_bytes() > 0;
+        match gateway.advance(self.framing, out) {
+            Some(Ending::Response(response)) => return self.begin_response(response, out),
+            Some(Ending::Streamed) if self.framing.keeps_alive && !self.framing.is_http_10 => {
+                self.state = State::Reading
+            }
+            Some(Ending::Streamed) => self.state = State::Closed,
+            None => {}
+        }
+        Bytes::new()
     }
 
     /// Whether the request in flight may be waiting for a lock.
@@ -99,7 +155,10 @@ impl Session {
     }
 
     pub fn is_closed(&self) -> bool {
-        matches!(self.state, State::Closed)
+        match &self.state {
+            State::Grpc(connection) => connection.is_closed(),
+            state => matches!(state, State::Closed),
+        }
     }
 
     /// The number of the partly received request and, once its head is complete, how many times
@@ -119,8 +178,13 @@ impl Session {
         inbox: &mut Inbox<'_>,
         out: &mut Vec<u8>,
     ) -> Flow {
-        if matches!(self.state, State::Streaming | State::Closed) {
-            return Flow::Open;
+        match &mut self.state {
+            State::Streaming | State::Closed => return Flow::Open,
+            State::Grpc(connection) => {
+                *awaited += connection.receive(bytes, inbox, out);
+                return if connection.is_closed() { Flow::Ended } else { Flow::Open };
+            }
+            _ => {}
         }
         assert_eq!(*awaited, 0, "the connection is not read while a request is in flight");
         self.decoder.sizes = inbox.sizes;
@@ -129,8 +193,16 @@ impl Session {
         if let State::Resuming(observed) = self.state {
             let request = self.two_step_write.take().expect("only a two-step write resumes");
             self.execute(request, observed, inbox, out);
-        } else {
+        } else if !matches!(self.state, State::Gateway(_)) {
             match self.decoder.decode() {
+                Err(_)
+                    if self.requests == 0
+                        && self.decoder.unread().starts_with(Connection::PREFACE) =>
+                {
+                    self.state = State::Grpc(Box::new(Connection::new()));
+                    let decoder = std::mem::take(&mut self.decoder);
+                    return self.receive(decoder.unread(), awaited, inbox, out);
+                }
                 Err(invalid) => self.abort(invalid, out),
                 Ok(Some(request)) => self.start(request, inbox, out),
                 Ok(None) if self.is_admitted => {}
@@ -139,7 +211,10 @@ impl Session {
                 Ok(None) => self.admit(inbox, out),
             }
         }
-        *awaited += u32::from(matches!(self.state, State::Admitting | State::Executing(_)));
+        *awaited += u32::from(match &mut self.state {
+            State::Gateway(gateway) => gateway.submit(inbox),
+            state => matches!(state, State::Admitting | State::Executing(_)),
+        });
         if self.is_closed() { Flow::Ended } else { Flow::Open }
     }
 
@@ -147,7 +222,14 @@ impl Session {
         let Some(request) = self.decoder.partial() else { return };
         self.is_admitted = true;
         self.framing = Framing::of(request).closing();
-        match guard::context(request) {
+        // A short request is not worth a check, and `Authenticate` has its credentials in the body.
+        let admission = Gateway::admission(request);
+        let is_short = self.decoder.declared_bytes() <= etcd::UNCHECKED_BYTES;
+        if admission.is_some() && is_short && !request.lists("expect", "100-continue") {
+            self.is_admitted = false;
+            return;
+        }
+        match admission.unwrap_or_else(|| guard::context(request)) {
             Ok(context) => {
                 HttpCommand::new(Shape::Ok, &[b"PING"]).submit(context, inbox);
                 self.state = State::Admitting;
@@ -164,7 +246,18 @@ impl Session {
         if inbox.policy.is_closing || !self.keeps_alive {
             self.framing = self.framing.closing();
         }
-        self.execute(request, None, inbox, out);
+        match Gateway::start(&request, self.requests, inbox) {
+            None => self.execute(request, None, inbox, out),
+            Some(Ok(gateway)) => {
+                self.state = State::Gateway(gateway);
+                let body = self.advance_gateway(out);
+                out.extend_from_slice(&body);
+            }
+            Some(Err(response)) => {
+                self.has_input = self.decoder.held_bytes() > 0;
+                self.respond(response, out);
+            }
+        }
     }
 
     fn execute(
@@ -207,8 +300,19 @@ impl Session {
     /// returned instead, and must follow.
     pub(crate) fn answer(&mut self, reply: &Reply, out: &mut Vec<u8>) -> Bytes {
         match (std::mem::take(&mut self.state), reply) {
+            (State::Grpc(mut connection), _) => {
+                connection.answer(reply, out);
+                self.state = State::Grpc(connection);
+            }
+            (State::Gateway(mut gateway), _) => {
+                gateway.answer(reply);
+                self.state = State::Gateway(gateway);
+                return self.advance_gateway(out);
+            }
             (State::Admitting, Reply::Error(error)) => {
-                self.respond(Response::from_error(error), out)
+                let refusal =
+                    self.decoder.partial().and_then(|request| Gateway::refusal(request, error));
+                self.respond(refusal.unwrap_or_else(|| Response::from_error(error)), out)
             }
             (State::Admitting, _) => {
                 if self.decoder.partial().is_some_and(|request| {
@@ -257,13 +361,25 @@ impl Session {
 
     /// Forwards a watch's messages as events.
     pub(crate) fn push(&mut self, messages: &[u8], out: &mut Vec<u8>) {
-        if matches!(self.state, State::Streaming) && !watch::forward(self.framing, messages, out) {
-            self.state = State::Closed;
+        match &mut self.state {
+            State::Streaming if !watch::forward(self.framing, messages, out) => {
+                self.state = State::Closed
+            }
+            State::Grpc(connection) => connection.push(messages, out),
+            State::Gateway(gateway) => {
+                gateway.push(messages);
+                let body = self.advance_gateway(out);
+                out.extend_from_slice(&body);
+            }
+            _ => {}
         }
     }
 
     /// Ends the connection with an error.
     pub(crate) fn abort(&mut self, Invalid(status, code, message): Invalid, out: &mut Vec<u8>) {
+        if self.is_grpc() {
+            return self.close(out);
+        }
         self.has_lacked_memory = message == NO_MEMORY.2;
         self.framing = Framing { is_head: self.decoder.is_head(), ..Framing::default() };
         self.decoder = Decoder::default();

@@ -56,6 +56,10 @@ impl Shape {
             {
                 Response::error(503, "unavailable", reason)
             }
+            // etcd's clients read `health`.
+            (Shape::Health { needs_space: true, .. }, ..) => {
+                Response::json(&serde_json::json!({"status": "ok", "health": "true"}))
+            }
             (Shape::Health { .. }, ..) => Response::json(&serde_json::json!({"status": "ok"})),
             (Shape::Nested, Reply::Error(error), _) if error == "ERR no such key" => not_found(),
             (Shape::Nested, Reply::Error(error), _) if error.starts_with("NOGROUP") => {

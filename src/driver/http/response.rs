@@ -116,6 +116,10 @@ impl Response {
         Response { header: Some((name, value)), ..self }
     }
 
+    pub(crate) fn with_status(self, status: u16) -> Response {
+        Response { status, ..self }
+    }
+
     pub(crate) fn with_etag(self, revision: i64) -> Response {
         Response { etag: Some(revision as u64), ..self }
     }
@@ -180,7 +184,9 @@ fn status_line(status: u16) -> &'static str {
         414 => "414 URI Too Long",
         422 => "422 Unprocessable Content",
         423 => "423 Locked",
+        429 => "429 Too Many Requests",
         431 => "431 Request Header Fields Too Large",
+        501 => "501 Not Implemented",
         503 => "503 Service Unavailable",
         504 => "504 Gateway Timeout",
         507 => "507 Insufficient Storage",

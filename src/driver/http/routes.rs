@@ -42,6 +42,7 @@ const ASSETS: &[(&str, &str, &str)] = &[
     ("/ui/search.js", "text/javascript", include_str!("assets/search.js")),
     ("/ui/value.js", "text/javascript", include_str!("assets/value.js")),
     ("/openapi.json", JSON, include_str!("assets/openapi.json")),
+    ("/version", JSON, raftkv_etcd::VERSION_JSON),
     ("/livez", JSON, "{\"status\":\"ok\"}\n"),
 ];
 const REVISIONS: RangeInclusive<u64> = 0..=i64::MAX as u64;
@@ -405,6 +406,11 @@ fn data_route<'a>(
             command.flag("COMMITS", query.flag("commits")?);
             Ok(command)
         }
+        _ if path.starts_with(b"/v2/") => Err(Response::error(
+            404,
+            "no_route",
+            "only version 3 of etcd's API is served; set the client to it",
+        )),
         _ => Err(Response::error(404, "no_route", "no such route; see /openapi.json")),
     }
 }

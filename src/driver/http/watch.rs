@@ -60,7 +60,7 @@ pub(super) fn forward(framing: Framing, mut messages: &[u8], out: &mut Vec<u8>) 
     true
 }
 
-fn chunk(framing: Framing, mut bytes: Vec<u8>, out: &mut Vec<u8>) {
+pub(super) fn chunk(framing: Framing, mut bytes: Vec<u8>, out: &mut Vec<u8>) {
     if !framing.is_http_10 {
         out.extend_from_slice(format!("{:x}\r\n", bytes.len()).as_bytes());
     }

@@ -96,6 +96,7 @@ fn named_session(spec: &Spec, args: Args<'_>) -> Option<SessionId> {
 /// Valkey's rule: the command takes keys, or is in a category for data.
 fn uses_selected_database(spec: &Spec) -> bool {
     let is_exempt = spec.has(Trait::Unrestricted)
+        || spec.has(Trait::Etcd)
         || matches!(spec.name, "swapdb" | "config|events" | "raft|store-fence");
     let has_keys =
         spec.keys.first > 0 && spec.group != Group::PubSub || spec.has(Trait::MovableKeys);
@@ -351,7 +352,7 @@ impl User {
         self.rule_sets().any(|rules| rules.may_run(spec, None))
     }
 
-    pub(super) fn may_run(&self, spec: &Spec, first_arg: Option<&[u8]>) -> bool {
+    pub(crate) fn may_run(&self, spec: &Spec, first_arg: Option<&[u8]>) -> bool {
         self.may_run_named(spec.name, first_arg, |category| spec.is_in_category(category))
     }
 

@@ -2,6 +2,7 @@
 
 pub mod collections;
 pub mod data;
+pub mod etcd;
 mod first_ttl;
 pub mod server;
 #[cfg(test)]

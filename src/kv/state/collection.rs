@@ -183,6 +183,12 @@ impl Collection {
         })
     }
 
+    /// The rank after the leaf that holds `rank`, and the size of that leaf.
+    pub(crate) fn leaf_around(&self, store: &Store, rank: usize) -> (usize, usize) {
+        let leaf = self.leaf(store, &mut At::Rank(rank));
+        (leaf.start.rank + leaf.count, leaf.node.len())
+    }
+
     /// The number of smaller keys, and the value of `key`.
     pub(crate) fn seek<'a>(&'a self, store: &'a Store, key: &[u8]) -> (usize, Option<&'a [u8]>) {
         let leaf = self.leaf(store, &mut At::Key(key));

@@ -403,7 +403,8 @@ impl Store {
     /// How often the leader logs the time while leases exist, so that a longer gap in the log
     /// proves an outage. The interval shrinks as the next lease nears its end.
     pub fn lease_tick_ms(&self) -> Option<u64> {
-        let left_ms = self.leases.next_deadline()?.0.saturating_sub(self.clock().0);
+        let deadlines = [self.leases.next_deadline(), self.next_etcd_lease_deadline()];
+        let left_ms = deadlines.into_iter().flatten().min()?.0.saturating_sub(self.clock().0);
         Some(
             (left_ms / limits::LEASE_TICK_SHARE)
                 .clamp(limits::LEASE_TICK_MS_MIN, limits::LEASE_TICK_MS_MAX),
@@ -437,6 +438,7 @@ impl Store {
         if outage_ms == 0 || is_on(Mutation::LeaseCountsOutage) {
             return;
         }
+        self.credit_etcd_leases(outage_ms);
         let live = self.leases.table.iter().filter(|(_, lease)| lease.deadline > since);
         let moved: Vec<_> =
             live.map(|(id, lease)| (*id, lease.deadline.plus_ms(outage_ms))).collect();

@@ -14,6 +14,7 @@ pub(super) mod creations;
 pub(crate) mod current_key;
 pub mod dedup;
 pub(super) mod digest;
+pub mod etcd;
 pub(crate) mod fields;
 pub(crate) mod functions;
 pub mod history;

@@ -38,7 +38,15 @@ pub(crate) const MIRROR_RESULT: u8 = BACKUP;
 pub(crate) const SETTINGS: u8 = BACKUP;
 /// The hashes that have field deadlines. From command set 4.
 pub(crate) const FIELD_DEADLINES: u8 = PAGES + 10;
-pub(crate) const SPACES: usize = FIELD_DEADLINES as usize + 1;
+/// The spaces of etcd's API, which `state/etcd` describes. From command set 10.
+pub(crate) const ETCD_HEAD: u8 = PAGES + 11;
+pub(crate) const ETCD_VERSIONS: u8 = PAGES + 12;
+pub(crate) const ETCD_CHANGES: u8 = PAGES + 13;
+pub(crate) const ETCD_DATES: u8 = PAGES + 14;
+pub(crate) const ETCD_LEASES: u8 = PAGES + 15;
+pub(crate) const ETCD_DEADLINES: u8 = PAGES + 16;
+pub(crate) const ETCD_LEASE_KEYS: u8 = PAGES + 17;
+pub(crate) const SPACES: usize = ETCD_LEASE_KEYS as usize + 1;
 
 #[inline]
 pub(crate) fn is_marked(key: &[u8]) -> bool {

@@ -129,6 +129,8 @@ pub struct Store {
     pub fenced_for: Option<Lineage>,
     /// The same for the last fence that was lifted. This cluster no longer yields to that one.
     pub(crate) unfenced_from: Option<Lineage>,
+    /// The cluster's lineage if it began with the data of another, or else zero.
+    pub(crate) copy_lineage: Lineage,
     pub cache: cache::Cache,
     /// Lookups that missed and that hit. Statistics, not replicated state.
     lookups: [Cell<u64>; 2],
@@ -200,6 +202,9 @@ impl Store {
         }
         self.sweep_if_idle(entry);
         self.expire_due(limits::EXPIRE_KEYS);
+        if self.has_etcd() {
+            self.maintain_etcd();
+        }
         self.sessions.expire(self.clock);
         self.sessions.free_idle_replies(before, self.clock);
     }
@@ -351,6 +356,10 @@ impl Store {
     /// Whether this store has skipped a revision at its start, so that it is from another cluster.
     pub fn has_skipped(&self, revision: Revision) -> bool {
         (Revision(1)..self.first_revision).contains(&revision)
+    }
+
+    pub(crate) fn note_lineage(&mut self, own: Lineage) {
+        self.copy_lineage = if own.is_restored() { own } else { Lineage::ZERO };
     }
 
     /// Leaves the revisions up to this one unused.

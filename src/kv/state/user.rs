@@ -112,7 +112,10 @@ impl User {
             "resetkeys" => self.keys.clear(),
             "allchannels" | "&*" => self.channels = vec!["*".to_owned()],
             "resetchannels" => self.channels.clear(),
-            "allcommands" | "+@all" => (self.has_all_commands, self.commands) = (true, Vec::new()),
+            "allcommands" | "+@all" => {
+                self.has_all_commands = true;
+                self.commands.retain(|rule| User::is_etcd_grant(rule));
+            }
             "nocommands" | "-@all" => (self.has_all_commands, self.commands) = (false, Vec::new()),
             "alldbs" => self.databases = None,
             "resetdbs" => self.databases = Some(BTreeSet::new()),
@@ -144,6 +147,12 @@ impl User {
             if is_permission { selector.apply(rule) } else { Err("Syntax error") }?;
         }
         Ok(selector)
+    }
+
+    /// Whether a rule in lower case opens etcd's key space, which `+@all` neither does nor undoes. From
+    /// command set 10.
+    pub fn is_etcd_grant(rule: &str) -> bool {
+        rule.split('|').next() == Some("+etcd")
     }
 
     pub(crate) fn is_database_rule(rule: &str) -> bool {

@@ -2,6 +2,7 @@
 
 mod apply_any;
 mod bulk;
+mod etcd;
 mod field_model;
 mod in_place;
 mod lease_model;

@@ -34,35 +34,37 @@ fn lengths(
 }
 
 #[test]
-fn the_surplus_is_bounded_by_entries_by_bytes_and_by_the_length() {
-    for (limit, value_bytes, expected) in [
-        ("MAXLEN ~ 1500", 10, 1500..=1599),
-        ("MAXLEN ~ 1500", 1021, 1500..=1503),
-        ("MAXLEN ~ 100", 5000, 100..=100),
-        ("MAXLEN ~ 200", 10, 200..=220),
-        ("MAXLEN ~ 9", 10, 9..=9),
-        ("MAXLEN ~ 0", 10, 0..=0),
-        ("MAXLEN ~ 1500 LIMIT 1", 10, 1599..=1599),
-        ("MAXLEN 1500", 10, 1500..=1500),
-        ("MAXLEN = 1500", 10, 1500..=1500),
+fn the_surplus_is_bounded_by_bytes_and_by_the_length() {
+    for (limit, value_bytes, least, most) in [
+        ("MAXLEN ~ 1500", 10, 1500, 1510..=1500 + 4096 / 10),
+        ("MAXLEN ~ 1500", 1021, 1500, 1500..=1504),
+        ("MAXLEN ~ 100", 5000, 100, 100..=100),
+        ("MAXLEN ~ 50", 10, 50, 51..=55),
+        ("MAXLEN ~ 9", 10, 9, 9..=9),
+        ("MAXLEN ~ 0", 10, 0, 0..=0),
+        ("MAXLEN 1500", 10, 1500, 1500..=1500),
+        ("MAXLEN = 1500", 10, 1500, 1500..=1500),
     ] {
-        let newest = &mut machine(CommandSet::NEWEST);
-        assert_eq!(lengths(newest, |_| limit.to_owned(), value_bytes), expected, "{limit}");
+        let found = lengths(&mut machine(CommandSet::NEWEST), |_| limit.to_owned(), value_bytes);
+        assert!(*found.start() == least && most.contains(found.end()), "{limit}: {found:?}");
     }
 }
 
 #[test]
 fn minid_has_the_same_bounds() {
-    let limit = |id: usize| format!("MINID ~ {}", id.saturating_sub(1499));
-    assert_eq!(lengths(&mut machine(CommandSet::NEWEST), limit, 10), 1500..=1599);
+    let limits: [fn(usize) -> String; 2] =
+        [|id| format!("MINID ~ {}", id.saturating_sub(1499)), |_| "MAXLEN ~ 1500".to_owned()];
+    let [by_id, by_length] = limits.map(|it| lengths(&mut machine(CommandSet::NEWEST), it, 10));
+    assert_eq!(by_id, by_length);
 }
 
 #[test]
 fn xtrim_has_the_same_bounds() {
     for (value_bytes, limit, removed) in [
-        (10, "MAXLEN ~ 2301", 0),
+        (10, "MAXLEN ~ 2399", 0),
         (10, "MAXLEN ~ 2300", 100),
-        (10, "MINID ~ 100", 0),
+        (10, "MAXLEN ~ 2300 LIMIT 7", 7),
+        (10, "MINID ~ 2", 0),
         (10, "MINID ~ 101", 100),
         (10, "MAXLEN 2399", 1),
         (5000, "MAXLEN ~ 2399", 1),
@@ -74,6 +76,19 @@ fn xtrim_has_the_same_bounds() {
             Reply::Integer(removed),
             "{limit}"
         );
+    }
+}
+
+#[test]
+fn large_entries_do_not_stay_among_small_ones() {
+    for line in ["XTRIM s MAXLEN ~ 1000", "XTRIM s MINID ~ 52", "XADD s MAXLEN ~ 1000 * f v"] {
+        let newest = &mut machine(CommandSet::NEWEST);
+        for id in 1..=1051 {
+            let value = "v".repeat(if (2..=51).contains(&id) { 50_000 } else { 1 });
+            run_line(newest, &format!("XADD s {id} f {value}"));
+        }
+        run_line(newest, line);
+        assert_eq!(run_line(newest, "XLEN s"), Reply::Integer(1000), "{line}");
     }
 }
 

@@ -53,6 +53,7 @@ fn acceptor(
 pub(crate) struct NodeTls {
     pub(crate) settings: TlsSettings,
     pub(crate) for_clients: Arc<ServerConfig>,
+    pub(crate) for_http: Arc<ServerConfig>,
     pub(crate) for_peers: Arc<ServerConfig>,
     pub(crate) to_peers: Option<Arc<ClientConfig>>,
     /// The earliest expiry in the chain, including its CA, in Unix seconds.
@@ -73,9 +74,14 @@ impl NodeTls {
         let cas = ca.map(|ca| pem::read(ca, "certificate")).transpose()?;
         let (expiry, is_ca_expiry) =
             super::trust::expiry(cas.as_deref().unwrap_or_default(), &chain);
+        let for_clients = acceptor(ca, own, settings.asked_certificates())?;
+        // HTTP/2 serves only gRPC, so a client that offers both versions gets the first.
+        let mut for_http = ServerConfig::clone(&for_clients);
+        for_http.alpn_protocols = ["http/1.1", "http/1.0", "h2"].map(Vec::from).into();
         Ok(Some(Arc::new(NodeTls {
             settings: settings.clone(),
-            for_clients: acceptor(ca, own, settings.asked_certificates())?,
+            for_clients,
+            for_http: Arc::new(for_http),
             for_peers: acceptor(ca, own, ClientCertificates::Require)?,
             to_peers: ca.map(|ca| connector(Some(ca), Some(own))).transpose()?,
             expiry,

@@ -3,6 +3,7 @@
 //! The work per turn is bounded, so a node that is catching up still answers its peers.
 
 use raftkv_base::types::{Instant, ServerId};
+use raftkv_etcd::messages::ResponseHeader;
 use raftkv_kv::dispatch::during;
 use raftkv_kv::engine::work::Until;
 use raftkv_proto::batch::Batch;
@@ -15,6 +16,7 @@ use super::backend::Backend;
 use crate::Node;
 use crate::effect::Effect;
 use crate::snapshots::snapshot_of;
+use crate::subscriptions::Delivery;
 
 impl Node {
     /// Applies committed entries within this turn's budget.
@@ -218,7 +220,10 @@ impl Node {
             let Backend { config, replica, subscriptions, .. } = &mut self.backend;
             subscriptions.events.follow(replica);
             subscriptions.prepare_history(config, replica.machine_mut().history_mut());
-        } else if subscriptions.is_falling_behind(replica.outline().history()) {
+        } else if subscriptions.is_falling_behind(replica.outline().history())
+            || !subscriptions.etcd.is_empty()
+                && replica.store().is_some_and(|it| subscriptions.etcd.is_overtaken(it))
+        {
             self.publish_changes(now, effects);
         }
     }
@@ -242,7 +247,26 @@ impl Node {
                 now,
                 effects,
             );
+            if !self.backend.subscriptions.etcd.is_empty() {
+                self.deliver_etcd_events(now, effects);
+            }
         }
+    }
+
+    fn deliver_etcd_events(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        let Backend { config, replica, members, subscriptions, clients, .. } = &mut self.backend;
+        let Some(store) = replica.store() else { return };
+        let identity = ResponseHeader {
+            cluster_id: members.lineage().0,
+            member_id: replica.id().0,
+            revision: 0,
+            raft_term: replica.raft().current_term().0,
+        };
+        subscriptions.etcd.deliver(
+            Delivery { store, identity, clients, effects },
+            now,
+            config.limits.turn_work,
+        );
     }
 
     /// Resumes service after the state machine was rebuilt from a snapshot.

@@ -27,7 +27,7 @@ pub(crate) use remedy::Remedy;
 pub use remedy::quoted;
 use remedy::{cli_at, command, remedy};
 pub(crate) use report::is_compared;
-pub use report::{Report, explain_found};
+pub use report::{EtcdKeys, Report, explain_found};
 use serde::Serialize;
 
 /// What is wrong with a member whose configuration lists only itself, and how to fix that. `peers`
@@ -121,6 +121,9 @@ pub struct Diagnosis {
     pub backup_age_seconds: Option<u64>,
     /// The part of that age by which the backup was behind when it reported.
     pub backup_lag_seconds: Option<u64>,
+    /// The key space of etcd's API, once it is used.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub etcd: Option<EtcdKeys>,
     /// The members, by ID.
     pub members: Vec<Member>,
     /// What is wrong. Each has an action.
@@ -327,6 +330,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
         failures_tolerated: tolerated,
         backup_age_seconds: cluster.view.backup_age_seconds,
         backup_lag_seconds: cluster.view.backup_lag_seconds,
+        etcd: cluster.view.etcd,
         members,
         commit_index: cluster.view.commit_index,
         entry: cluster.entry().map(str::to_owned),
@@ -403,6 +407,7 @@ fn without_reports(answers: &[Answer]) -> Diagnosis {
         failures_tolerated: None,
         backup_age_seconds: None,
         backup_lag_seconds: None,
+        etcd: None,
         members: Vec::new(),
         commit_index: 0,
         entry: None,

@@ -13,6 +13,15 @@ use super::limits::{LargestKeys, Shortage};
 use super::remedy::{Remedy, command, remedy};
 use super::{Blockers, Diagnosis, Speed};
 
+/// The key space of etcd's API.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EtcdKeys {
+    pub keys: u64,
+    /// Their size with their old revisions.
+    pub bytes: u64,
+    pub revision: u64,
+}
+
 /// One node's state at one moment.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
@@ -91,6 +100,9 @@ pub struct Report {
     /// Known only while memory or disk space is short.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) largest_keys: Option<LargestKeys>,
+    /// `None` until a client of etcd's API has written a key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) etcd: Option<EtcdKeys>,
     /// Whether `certificate_expiry` is that of a CA in `tls.ca_file`.
     pub(crate) is_ca_expiry: bool,
     pub(crate) is_backup_unread: bool,

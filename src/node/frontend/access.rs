@@ -19,6 +19,7 @@ use raftkv_commands::{CommandArgs, Flags, Group, Scope, Spec, TABLE, Trait};
 use raftkv_config::{PasswordHash, Settings};
 use raftkv_kv::acl;
 use raftkv_kv::acl::{DEFAULT, Denial, Proof, RECOVERY};
+use raftkv_kv::commands::etcd::permissions::permits;
 use raftkv_proto::args::Args;
 use raftkv_proto::batch::NEVER_LOGGED;
 use raftkv_proto::reply::{Reply, escape_echo};
@@ -330,6 +331,10 @@ fn check_in(
     }
     let store = backend.replica.uncommitted_store();
     let user = store.users().get(client.user().as_bytes());
+    let needs_grant = command.has(Trait::Etcd) && !command.has(Trait::Unrestricted);
+    if needs_grant && !user.is_some_and(|user| permits(user, command, |_| true)) {
+        return Err(Some(Denial { reason: "command", object: command.name.to_owned() }));
+    }
     acl::Context { table: &TABLE, store, scope: Scope { database, ..client.scope() } }
         .check_enabled(user, command, args)
         .and_then(|()| user.map_or(Ok(()), |user| user.check_session_use(&TABLE, command)))
@@ -373,6 +378,8 @@ pub(super) fn enforce(backend: &mut Backend, effects: &mut Vec<Effect>) {
     for id in backend.clients.select(awaits_user) {
         reset_login(backend, id);
     }
+    let store = backend.replica.outline();
+    backend.subscriptions.etcd.enforce(store.users(), store.totals().etcd.revision);
     enforce_on(backend, backend.clients.select(|_, _| true), effects);
 }
 
@@ -466,7 +473,10 @@ fn is_joining(backend: &Backend) -> bool {
 /// from that time would receive the replayed log, up to the entry that protects the cluster.
 pub(super) fn cut_off_early_listeners(backend: &mut Backend, effects: &mut Vec<Effect>) {
     let subscriptions = &backend.subscriptions;
-    if subscriptions.is_empty() && subscriptions.monitors.is_empty() || !is_joining(backend) {
+    let has_none = subscriptions.is_empty()
+        && subscriptions.monitors.is_empty()
+        && subscriptions.etcd.is_empty();
+    if has_none || !is_joining(backend) {
         return;
     }
     for id in backend.clients.select(|id, _| subscriptions.is_listener(id)) {

@@ -201,6 +201,7 @@ impl Frontend {
     ) {
         self.waits.cancel_all(backend, Cause::Unavailable, effects);
         backend.subscriptions.invalidate_caches(&mut backend.clients, effects);
+        backend.subscriptions.etcd.report_outage(&mut backend.clients, effects);
         for id in backend.clients.select(|id, _| backend.subscriptions.is_listener(id)) {
             backend.clients.close(id, effects);
         }

@@ -212,6 +212,7 @@ impl Subscriptions {
         self.shard_subscribers.end_all(client);
         self.trackers.end(client);
         self.monitors.end(client);
+        self.etcd.leave(client);
         self.proxied.listeners.remove(&client);
         self.proxied.history_keepers.remove(&client);
         self.remove_ended(Some(client));

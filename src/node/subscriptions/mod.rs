@@ -7,6 +7,7 @@ mod audience;
 mod backlogs;
 mod catch_up;
 mod changes;
+mod etcd;
 mod events;
 mod messages;
 mod monitors;
@@ -25,6 +26,8 @@ use std::ops::Range;
 pub(crate) use audience::Reachable;
 pub(crate) use changes::Action;
 use changes::{Changes, charge};
+pub(crate) use etcd::Delivery;
+use etcd::EtcdWatches;
 use events::EventSetting;
 use monitors::Monitors;
 pub(crate) use peers::Announcement;
@@ -63,6 +66,7 @@ pub(crate) struct Subscriptions {
     /// Watches of prefixes.
     watches: Watches,
     pub(crate) reads: Reads,
+    pub(crate) etcd: EtcdWatches,
     /// Subscriptions to channels.
     subscribers: Subscribers,
     shard_subscribers: Subscribers,
@@ -96,6 +100,7 @@ impl Subscriptions {
         self.is_subscriber(client)
             || self.watches.of_client(client) > 0
             || self.monitors.has(client)
+            || self.etcd.has(client)
             || self.subscribers.is_paused(client)
             || self.shard_subscribers.is_paused(client)
     }
@@ -274,6 +279,7 @@ impl Subscriptions {
     /// The client's socket has accepted pushed data, so its lagging watches can continue.
     pub(crate) fn drained(&mut self, client: ClientId) {
         self.watches.drained(client);
+        self.etcd.drained(client);
     }
 
     /// When there is something to do even if nothing else happens. Deliveries count only if the
@@ -290,7 +296,7 @@ impl Subscriptions {
         {
             Instant::ZERO
         } else {
-            self.watches.deadline()
+            self.watches.deadline().min(self.etcd.deadline())
         }
     }
 

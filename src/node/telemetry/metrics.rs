@@ -119,6 +119,7 @@ pub(crate) struct StoreMetrics {
     /// Removed collections whose pages are still stored.
     pub(crate) discarded: usize,
     pub(crate) leases: usize,
+    pub(crate) etcd: raftkv_kv::state::etcd::Head,
     pub(crate) is_mirror: bool,
     /// The Unix time up to which the continuous backup is complete, if one has reported.
     pub(crate) backup_time_ms: Option<u64>,

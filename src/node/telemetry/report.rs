@@ -98,6 +98,11 @@ pub(crate) fn node(metrics: &Metrics<'_>, health: &Reply) -> Report {
         is_disk_stalled: raft.is_disk_stalled,
         is_mirror: store.is_mirror,
         diverging_peers: raft.diverging_peers as u64,
+        etcd: (store.etcd.revision > 1).then_some(crate::diagnosis::EtcdKeys {
+            keys: store.etcd.keys as u64,
+            bytes: store.etcd.bytes as u64,
+            revision: store.etcd.revision as u64,
+        }),
         memory_used_bytes: store.used_bytes,
         memory_evictable_bytes: store.evictable_bytes,
         memory_limit_bytes: store.limit_bytes,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raftkv_base::limits;
 use raftkv_base::types::ClusterTime;
-use raftkv_commands::{Spec, logged};
+use raftkv_commands::{Spec, Trait, logged};
 use raftkv_proto::args::{Args, push_arg};
 use raftkv_proto::reply::Reply;
 
@@ -326,7 +326,8 @@ pub(crate) fn shortened(command: &Spec, args: Args<'_>) -> (u32, Vec<u8>) {
         push_arg(&mut encoded, b"EXEC");
         return (1, encoded);
     }
-    let count = args.len();
+    // A user who may read the slow log may have no access to etcd's keys.
+    let count = if command.has(Trait::Etcd) { args.len().min(2) } else { args.len() };
     let shown =
         if count > limits::SLOWLOG_ARGUMENTS { limits::SLOWLOG_ARGUMENTS - 1 } else { count };
     for arg in args.iter().take(shown) {

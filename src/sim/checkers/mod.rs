@@ -9,6 +9,7 @@
 mod bounds;
 pub(super) mod clocks;
 mod damage;
+pub(super) mod etcd;
 mod evictions;
 mod fingerprints;
 pub(super) mod history;
@@ -150,6 +151,10 @@ pub(super) struct Checkers {
 impl Checkers {
     pub(crate) fn committed_store(&self) -> &Store {
         self.once.store()
+    }
+
+    pub(crate) fn etcd_model(&mut self) -> &mut etcd::Model {
+        &mut self.once.etcd
     }
 
     /// Records that a write which was sent at `sent` is in the committed entry at `index`.

@@ -39,6 +39,7 @@ pub(super) struct ReferenceStore {
     spans: BTreeMap<Revision, Revision>,
     /// The hash of the contents at each entry that starts a comparison.
     pub(super) hashes: BTreeMap<LogIndex, u64>,
+    pub(super) etcd: super::etcd::Model,
     pub(super) evictions: super::evictions::EvictionCheck,
 }
 
@@ -55,6 +56,7 @@ impl ReferenceStore {
             messages: Vec::new(),
             spans: BTreeMap::new(),
             hashes: BTreeMap::new(),
+            etcd: Default::default(),
             evictions: Default::default(),
         }
     }
@@ -82,6 +84,7 @@ impl ReferenceStore {
         self.digest = None;
         self.had_space |= !self.store().refuses_growth();
         self.evictions.begin_entry(&mut self.machine, entry);
+        self.etcd.begin_entry(self.machine.store());
         let mut takes_effect = false;
         match entry.kind {
             EntryKind::Empty
@@ -147,7 +150,10 @@ impl ReferenceStore {
         self.machine.history_mut().bound_large(usize::MAX);
         let mut position = self.store().history().end();
         let before = self.store().revision();
-        self.machine.execute(command);
+        let uploaded = self.machine.uploaded(command);
+        let reply = self.machine.execute(command);
+        let whole = uploaded.as_ref().map_or(command, |it| it.command());
+        self.etcd.execute(whole, &reply, self.machine.store());
         let after = self.store().revision();
         self.spans.extend((after > before.next()).then_some((before, after)));
         while let Some((change, detail)) =

@@ -3,6 +3,7 @@
 pub(super) mod applications;
 pub(super) mod clients;
 pub(super) mod coordinators;
+pub(super) mod etcd;
 pub(super) mod library;
 pub(super) mod misc_clients;
 pub(super) mod operators;

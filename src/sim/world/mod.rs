@@ -47,6 +47,7 @@ use super::script::{Fault, Script};
 use super::story::Story;
 use super::workload::applications::Applications;
 use super::workload::clients::Client;
+use super::workload::etcd::EtcdClient;
 use super::workload::library::Library;
 use super::workload::misc_clients::Visitor;
 use super::workload::operators::Request;
@@ -144,6 +145,9 @@ pub(super) enum Event {
         watcher: usize,
         watch: u64,
     },
+    EtcdClient {
+        number: usize,
+    },
     Proxy(ProxyEvent),
     /// The packets of a connection are no longer lost.
     LinkRestored {
@@ -183,6 +187,7 @@ pub struct World {
     pub(super) response_log: ResponseLog,
     pub(super) clients: Vec<Client>,
     pub(super) watchers: Vec<Watcher>,
+    pub(super) etcd_clients: Vec<EtcdClient>,
     pub(super) visitors: Vec<Visitor>,
     pub(super) proxy: Option<ProxyHost>,
     pub(super) library: Option<Library>,
@@ -241,6 +246,7 @@ impl World {
             response_log: ResponseLog::new(script),
             clients,
             watchers: Watcher::all(script.seed, settings),
+            etcd_clients: EtcdClient::all(script.seed, settings),
             ledger: Default::default(),
             visitors: Visitor::all(script.seed, settings),
             proxy: None,
@@ -282,6 +288,9 @@ impl World {
         }
         for watcher in 0..world.watchers.len() {
             world.schedule(Duration::from_millis(1), Event::Watcher { watcher });
+        }
+        for number in 0..world.etcd_clients.len() {
+            world.schedule(Duration::from_millis(1), Event::EtcdClient { number });
         }
         for visitor in 0..world.visitors.len() {
             world.schedule(Duration::from_millis(1), Event::Visitor { visitor });
@@ -422,6 +431,7 @@ impl World {
             | Event::VisitEnds { .. }
             | Event::Watcher { .. }
             | Event::WatchEnds { .. }
+            | Event::EtcdClient { .. }
             | Event::Proxy(_)
             | Event::Library
             | Event::Application { .. }
@@ -488,6 +498,7 @@ impl World {
             Event::VisitEnds { visitor, pipeline } => self.visit_ends(visitor, pipeline),
             Event::Watcher { watcher } => self.watcher_acts(watcher),
             Event::WatchEnds { watcher, watch } => self.watcher_moves_on(watcher, watch),
+            Event::EtcdClient { number } => self.etcd_client_acts(number),
             Event::Proxy(event) => self.handle_proxy_event(event),
             Event::LinkRestored { stream } => self.restore_link(stream),
             Event::Library => self.library_acts(),
@@ -530,6 +541,10 @@ impl World {
                 self.visitor_receives(visitor, stream, &bytes);
             }
             (Host::Visitor(visitor), Arrival::Closed) => self.visitor_loses(visitor, stream),
+            (Host::EtcdClient(number), Arrival::Bytes(bytes)) => {
+                self.etcd_client_receives(number, stream, &bytes)
+            }
+            (Host::EtcdClient(number), Arrival::Closed) => self.etcd_client_loses(number, stream),
             (Host::Proxy, what) => self.proxy_receives(stream, what),
             (Host::Application(number), what) => self.application_receives(number, stream, what),
             (Host::Library, what) => self.library_receives(stream, what),

@@ -35,6 +35,7 @@ pub(crate) enum Host {
     Proxy,
     Application(usize),
     Library,
+    EtcdClient(usize),
 }
 
 /// What reaches an end of a connection.

@@ -76,19 +76,25 @@ def test_watches_continue_after_their_node_receives_a_snapshot(relayed, connect)
     """In etcd, they lost events or went back in time."""
     (leader, follower, node), network = relayed
     writer, client = connect(leader), connect(node)
-    streams = {start: client.watch(**EVERYTHING, start_revision=start) for start in (2, 50)}
-    writer.Put(key=b"first")
-    log_end = leader.info()["raft_last_log_index"]
+    live, future = client.watch(**EVERYTHING), client.watch(**EVERYTHING, start_revision=50)
+    live.events_until(writer.Put(key=b"first").header.revision)
 
     def trims_log():
-        writer.put_all([b"filler"], bytes(16 * KIB))
-        return writer.revision() > 60 and leader.info()["raft_first_log_index"] > log_end + 50
+        for _ in range(50):
+            writer.Put(key=b"filler", value=bytes(2 * KIB))
+        for other in (leader, follower):
+            other.save()
+        return all(other.info()["raft_first_log_index"] > needed for other in (leader, follower))
 
     with network.cut(links(node, [leader, follower])):
-        wait_for("the leader to trim its log", trims_log)
+        # A leader keeps its log for a follower that has recently made progress under it.
+        follower.lead()
+        needed = follower.info()["raft_last_log_index"] + 1
+        wait_for("log compaction", trims_log)
     last = writer.Put(key=b"last").header.revision
-    for start, stream in streams.items():
+    for start, stream in ((3, live), (50, future)):
         assert revisions_until(last, client, stream, start) == list(range(start, last + 1))
+    assert node.info()["raft_snapshot_index"] >= needed
 
 
 def test_a_write_in_doubt_is_not_reported_as_refused(relayed, connect):

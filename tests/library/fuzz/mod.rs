@@ -3,6 +3,7 @@
 mod backup_archive;
 mod commands;
 mod corpus;
+mod etcd_api;
 mod frame_decoder;
 mod http_request;
 mod mutation;

@@ -35,8 +35,9 @@ const ORDERS: [(&str, &str); 4] = [
 ];
 
 /// The modules that make decisions, and so must behave the same in the simulator.
-const PURE: [&str; 10] = [
+const PURE: [&str; 11] = [
     "base",
+    "etcd",
     "config",
     "proto",
     "commands",

@@ -75,7 +75,10 @@ fn log_codes_are_stable() {
     let sixth_set = "289 script|reads, 290 config|events";
     let seventh_set = "291 upload|writes, 292 upload|grows";
     let (third_set, eighth_set) = (&third_set.join(", "), "293 acquire, 294 raft|store-fence");
-    let all = [expected, third_set, fourth_set, fifth_set, sixth_set, seventh_set, eighth_set];
+    let tenth_set = "295 etcd|page, 296 etcd|read, 297 etcd|delete, 298 etcd|txn, 299 etcd|compact, \
+                     300 etcd|grant, 301 etcd|revoke, 302 etcd|keepalive, 303 etcd|ttl, 304 etcd|leases";
+    let all =
+        [expected, third_set, fourth_set, fifth_set, sixth_set, seventh_set, eighth_set, tenth_set];
     assert_eq!(codes.join(", "), all.join(", "));
 }
 

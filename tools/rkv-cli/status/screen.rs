@@ -44,6 +44,14 @@ pub fn render(diagnosis: &Diagnosis, paint: Paint) -> String {
             (None, _) => "none has reported".to_owned(),
         };
         out += &format!("\n{}\nContinuous backup: {backup}\n", table(&diagnosis.members, paint));
+        out.extend(diagnosis.etcd.map(|it| {
+            format!(
+                "etcd's API: {} keys in {}, at revision {}\n",
+                it.keys,
+                size(it.bytes),
+                it.revision
+            )
+        }));
     }
     for (title, colour, findings) in [
         ("Problems", Colour::Red, &diagnosis.problems),

@@ -6,8 +6,8 @@ pub mod reading;
 use crate::Kind::Stream;
 use crate::prelude::*;
 
-const APPROXIMATE: &str = "`~` trims once the surplus reaches 100 entries, about 4 KiB or a tenth of \
-                           the stream, and then removes all of it, up to its LIMIT.";
+const APPROXIMATE: &str = "`~` can keep a surplus of at most 4 KiB and a tenth of the stream. It removes all of a \
+                           larger one, up to its LIMIT.";
 
 pub(crate) const COMMANDS: &[Spec] = &[
     Spec::new("xadd", -5, Write(212, SET_3))

@@ -62,7 +62,9 @@ fn dbsize(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
 }
 
 fn flushall(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
-    call.store_mut().clear();
+    while !call.store_mut().flush_all_slice() {
+        ensure(!call.is_spent(), Stop::Pause)?;
+    }
     Ok(Reply::OK)
 }
 

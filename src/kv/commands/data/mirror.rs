@@ -97,6 +97,7 @@ pub(super) fn is_at(store: &Store, position: &[u8]) -> bool {
 pub fn is_refused(spec: &Spec, args: Args<'_>) -> bool {
     let is_allowed = spec.flags.contains(Flags::ADMIN)
         || spec.has(Trait::ManagesSessions)
+        || spec.has(Trait::Etcd)
         || spec.group == Group::PubSub
         || spec.code == logged::TXN && is_guarded(args);
     spec.is_write() && !is_allowed

@@ -11,7 +11,7 @@ use crate::dispatch::prelude::*;
 
 /// Whether monitors see this command. Admin commands are hidden because they may contain secrets.
 pub fn is_shown(command: &Spec) -> bool {
-    !command.flags.contains(Flags::ADMIN)
+    !command.flags.contains(Flags::ADMIN) && !command.has(Trait::Etcd)
 }
 
 /// Formats a monitor line in RESP: `+1700000000.123000 [0 127.0.0.1:5000] "SET" "a" "1"`.

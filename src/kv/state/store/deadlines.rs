@@ -32,7 +32,8 @@ impl Store {
         let of_data = earliest(of_key, self.next_field_deadline()).filter(|_| !self.is_mirror());
         let of_garbage =
             (self.has_garbage() || self.history.is_amid_expiry()).then_some(self.clock);
-        earliest(of_data, earliest(self.leases.next_deadline(), of_garbage))
+        let of_etcd = self.has_etcd().then(|| self.next_etcd_deadline()).flatten();
+        earliest(earliest(of_data, of_etcd), earliest(self.leases.next_deadline(), of_garbage))
     }
 
     /// Removes expired keys, soonest deadline first, then expired leases and their keys. Removes at

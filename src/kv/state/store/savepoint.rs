@@ -16,6 +16,7 @@ use crate::engine::records::Records;
 use crate::engine::slab::Handle;
 use crate::engine::work::Until;
 use crate::state::capture::Capture;
+use crate::state::etcd::Head;
 
 /// The number of records that `Store::fingerprint` covers.
 #[cfg(feature = "testing")]
@@ -42,6 +43,7 @@ pub struct Totals {
     pub expiring: usize,
     pub expired: u64,
     pub leases: usize,
+    pub etcd: Head,
     pub sessions: usize,
     pub session_bytes: usize,
     pub used_bytes: usize,
@@ -94,6 +96,7 @@ impl Store {
             expiring: self.expiring(),
             expired: self.expired,
             leases: self.leases.count(),
+            etcd: self.etcd_head(),
             sessions: self.sessions.len(),
             session_bytes: self.sessions.bytes(),
             used_bytes: self.used_bytes(),

@@ -121,6 +121,7 @@ impl Store {
         let mut store = Store { revision: header.revision, history, ..Store::default() };
         store.advance_clock(header.clock);
         store.raise(header.command_set);
+        store.note_lineage(header.known_ancestry().own());
         store.wall_offset = header.cluster_record().wall_offset;
         store.memory_limit = header.cluster_record().memory_limit;
         store

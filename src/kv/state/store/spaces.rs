@@ -18,7 +18,7 @@ use crate::state::scope;
 use crate::state::user::{User, Users};
 
 /// Record counts, maintained on every write.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Counts {
     /// Keys and keys with a TTL per space. Those of database 0 are the remainder.
     spaces: [(usize, usize); scope::SPACES],
@@ -27,6 +27,17 @@ pub(super) struct Counts {
     pub(crate) expiring_key_bytes: usize,
     /// The hashes with field deadlines in each database.
     pub(crate) expiring_hashes: [usize; limits::DATABASES as usize],
+}
+
+impl Default for Counts {
+    fn default() -> Counts {
+        Counts {
+            spaces: [(0, 0); _],
+            collections: 0,
+            expiring_key_bytes: 0,
+            expiring_hashes: [0; _],
+        }
+    }
 }
 
 impl Counts {
@@ -223,11 +234,31 @@ impl Store {
         self.set_internal(scope::SETTINGS, KEYSPACE_EVENTS, Some(&value));
     }
 
+    /// Removes keys of any database, and returns whether all are empty now. Dropping all records at once
+    /// is faster, but would take those of etcd's API too.
+    pub(crate) fn flush_all_slice(&mut self) -> bool {
+        if !self.has_etcd() {
+            self.clear();
+            return true;
+        }
+        let first_used =
+            |store: &Store| (0..limits::DATABASES).find(|it| store.count_in(*it).0 > 0);
+        let Some(database) = first_used(self) else { return true };
+        self.remove_internal(database, b"", limits::EXPIRE_KEYS);
+        let is_empty = first_used(self).is_none();
+        if is_empty {
+            self.take_revision();
+            self.log_flush(Detail::default());
+        }
+        is_empty
+    }
+
     /// Removes keys of the selected database, and returns whether it is empty now.
     pub(crate) fn flush_slice(&mut self) -> bool {
         let database = self.scope().database;
         let detail = Detail { database, is_special: true, ..Detail::default() };
-        if (0..limits::DATABASES).all(|other| other == database || self.count_in(other).0 == 0) {
+        let is_alone = (0..limits::DATABASES).all(|it| it == database || self.count_in(it).0 == 0);
+        if is_alone && !self.has_etcd() {
             self.clear_with(detail);
             return true;
         }
@@ -253,7 +284,7 @@ impl Store {
 
     /// Every script looks for its source in two spaces, of which one is usually empty. Finding that
     /// a key is missing would take a search of the tree.
-    fn internal_record(&self, space: u8, key: &[u8]) -> Option<RecordRef<'_>> {
+    pub(in crate::state) fn internal_record(&self, space: u8, key: &[u8]) -> Option<RecordRef<'_>> {
         if self.has_spaces() && self.count_in(space).0 == 0 {
             return None;
         }

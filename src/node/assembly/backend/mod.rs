@@ -213,6 +213,7 @@ impl Backend {
                 evictable_bytes: self.replica.evictable_bytes(),
                 cache_keys: cache.keys.clone(),
                 leases: totals.leases,
+                etcd: totals.etcd,
                 is_mirror: self.replica.outline().is_mirror(),
                 backup_time_ms: self.replica.outline().backup_time(),
                 backup_lag_ms: self.replica.outline().backup_lag_ms(),

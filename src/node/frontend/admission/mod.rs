@@ -91,8 +91,11 @@ impl Admission<'_> {
             return Verdict::Refuse(self.refuse_unresolved(request));
         };
         let (call, is_data) = (*call, command.is_data());
-        let permission =
-            if modes.may_do_anything { Ok(()) } else { access::check(backend, client, call) };
+        let permission = if modes.may_do_anything && !command.has(Trait::Etcd) {
+            Ok(())
+        } else {
+            access::check(backend, client, call)
+        };
         let shortage = condition
             .growth_refusal
             .and_then(|_| backend.growth_refusal_of(client, mark.is_some(), call));

@@ -5,6 +5,7 @@ use raftkv_commands::args::is;
 use raftkv_commands::error::CommandError;
 use raftkv_commands::{Outcome, SYNTAX, TABLE};
 use raftkv_kv::commands::server::acl;
+use raftkv_kv::state::user::User;
 use raftkv_proto::args::Args;
 use raftkv_proto::integer::parse_integer;
 use raftkv_proto::reply::Reply;
@@ -26,6 +27,16 @@ pub(crate) fn change_users(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let author = call.client().user().to_owned();
     let (replica, file) = (&call.backend.replica, call.backend.config.auth.password);
     let change = acl::prepare(&TABLE, command, args, &author, replica.outline().users(), file)?;
+    // An older node would drop such a rule at a later `+@all`.
+    let mut rules =
+        change.args().iter().skip(3).flat_map(|rule| rule.split(|byte| b"( )".contains(byte)));
+    let grants_etcd =
+        rules.any(|rule| User::is_etcd_grant(&String::from_utf8_lossy(rule).to_lowercase()));
+    if let Some(error) =
+        TABLE.find(b"etcd|txn").filter(|_| grants_etcd).and_then(|it| replica.not_yet(it, args))
+    {
+        return Err(error.into());
+    }
     // The connection that sets the first password stays logged in.
     if change.args().get(2) == Some(author.as_bytes()) {
         call.client().login = Login::User(author.into());

@@ -20,6 +20,7 @@ mod cluster;
 mod cluster_view;
 pub(super) mod config;
 mod connection;
+mod etcd;
 mod locks;
 mod proxy;
 pub(super) mod raft;
@@ -54,13 +55,14 @@ type RunOnNode = fn(&mut NodeCall<'_>, Args<'_>) -> Outcome;
 /// The handlers of one file, by command name.
 type Handlers = &'static [(&'static str, RunOnNode)];
 
-const FILES: [Handlers; 12] = [
+const FILES: [Handlers; 13] = [
     acl::HANDLERS,
     client::HANDLERS,
     cluster::HANDLERS,
     cluster_view::HANDLERS,
     config::HANDLERS,
     connection::HANDLERS,
+    etcd::HANDLERS,
     locks::HANDLERS,
     proxy::HANDLERS,
     raft::HANDLERS,

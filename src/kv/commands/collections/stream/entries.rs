@@ -14,20 +14,10 @@ use crate::state::store::Store;
 /// How many entries a trim with `~` removes at most, unless it has a LIMIT.
 const APPROXIMATE_LIMIT: usize = 10_000;
 
-/// A trim with `~` waits until the surplus reaches this many entries, about this many bytes, or this
-/// share of the entries that stay. The first two are the size of a node in Redis, which removes only
-/// whole nodes. Most of a large surplus is in whole leaves, which are dropped without an edit.
-const SURPLUS_ENTRIES: usize = 100;
+/// A trim with `~` waits while its surplus is only a part of one leaf of at most this size, and at most
+/// this share of the entries that stay. It then drops whole leaves, as Redis does its nodes.
 const SURPLUS_BYTES: usize = 4096;
 const SURPLUS_SHARE: usize = 10;
-
-/// The entry that `XADD` has just added.
-#[derive(Clone, Copy)]
-struct Added {
-    /// The stream's length with it.
-    length: usize,
-    bytes: usize,
-}
 
 #[derive(Clone, Copy)]
 enum Keep {
@@ -146,7 +136,7 @@ impl Options {
         &self,
         call: &mut Call<'_>,
         stream: &mut Open<'_>,
-        added: Option<Added>,
+        known_length: Option<usize>,
     ) -> Outcome<usize> {
         let keep = match self.keep {
             // A paused trim must reach its loop, which has the collection and the count so far.
@@ -155,16 +145,17 @@ impl Options {
         };
         let Some(keep) = keep else { return Ok(0) };
         let store = call.store();
-        let length = added.map_or_else(|| layout::length(store, stream), |added| added.length);
+        let length = known_length.unwrap_or_else(|| layout::length(store, stream));
         let surplus = match keep {
             Keep::Newest(count) => length.saturating_sub(count),
             Keep::From(id) => length - layout::entries(store, stream, id, Id::MAX).len(),
         };
-        let oldest_bytes = || stream.at(store, layout::FIRST_ENTRY_RANK).1.len();
         if self.may_wait(call)
-            && (1..SURPLUS_ENTRIES).contains(&surplus)
+            && surplus > 0
             && surplus * SURPLUS_SHARE <= length - surplus
-            && surplus * added.map_or_else(oldest_bytes, |added| added.bytes) < SURPLUS_BYTES
+            && let (end, bytes) = stream.leaf_around(store, layout::FIRST_ENTRY_RANK)
+            && layout::FIRST_ENTRY_RANK + surplus < end
+            && bytes <= SURPLUS_BYTES
         {
             return Ok(0);
         }
@@ -254,7 +245,7 @@ pub(crate) fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if options.must_exist && stream.count() == 0 {
         return Ok(Reply::Nil);
     }
-    let ((cursor, mut meta), mut added) = (Meta::locate(call.store(), &stream), None);
+    let ((cursor, mut meta), mut length) = (Meta::locate(call.store(), &stream), None);
     if !call.job.is_resumed {
         if let Some(token) = &mut options.token {
             if token.name.is_empty() {
@@ -276,16 +267,15 @@ pub(crate) fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         call.store_mut().note_stream_end(args[0], meta.last);
         (meta.last, meta.added) = (next.max(low), meta.added.saturating_add(1));
         meta.put_at(call.store_mut(), &mut stream, &cursor);
-        let packed = layout::pack(rest);
-        let length = layout::append(call.store_mut(), &mut stream, meta.last, &packed);
-        added = Some(Added { length, bytes: packed.len() });
+        length =
+            Some(layout::append(call.store_mut(), &mut stream, meta.last, &layout::pack(rest)));
         if let Some(token) = &options.token {
             token.record(call.store_mut(), &mut stream, meta.last);
         }
         call.save(&mut stream, "xadd");
         stream.is_changed = false;
     }
-    options.trim(call, &mut stream, added)?;
+    options.trim(call, &mut stream, length)?;
     Ok(show(meta.last))
 }
 
