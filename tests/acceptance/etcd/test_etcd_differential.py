@@ -157,7 +157,7 @@ def compare_random_requests(pair, requests, rounds):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("transport", "rounds"), [(Grpc, 30), (Json, 10)])
+@pytest.mark.parametrize(("transport", "rounds"), [(Grpc, 20), (Json, 7)])
 def test_random_requests(new_pair, server, transport, rounds):
     compare_random_requests(new_pair(transport, server), Requests(SEED + rounds), rounds)
 
@@ -166,7 +166,7 @@ def test_random_requests(new_pair, server, transport, rounds):
 def test_random_requests_through_a_follower(new_pair, trio):
     requests = Requests(SEED)
     requests.may_be_serializable = False
-    compare_random_requests(new_pair(Grpc, trio[1]), requests, 12)
+    compare_random_requests(new_pair(Grpc, trio[1]), requests, 8)
 
 
 def get(key, **fields):

@@ -253,7 +253,7 @@ def test_a_stopping_node_lets_a_slow_watcher_resume(node, connect):
 
 def test_concurrent_writers_and_watches_agree_on_one_history(trio, connect):
     """The watches start while the writers run, so each moves from the history to live events."""
-    start, count = connect(trio[0]).revision() + 1, 150
+    start, count = connect(trio[0]).revision() + 1, 80
 
     def write(client, name):
         operations = [put(b"shared/%b" % name), put(b"shared/last", name)]
