@@ -140,7 +140,10 @@ impl Call {
     }
 
     pub fn push(&mut self, push: Push, bytes: Bytes) {
-        self.io.0.borrow_mut().pushes.push_back((push, bytes));
+        let state = &mut *self.io.0.borrow_mut();
+        // The call can then end without another command, before the node closes the connection.
+        state.is_watching &= matches!(push, Push::Response | Push::Part);
+        state.pushes.push_back((push, bytes));
     }
 
     /// A watch gets no further events while its transport is congested.

@@ -21,7 +21,7 @@ use super::commands::collections::dump::export::Exporter;
 use super::engine::record::untagged;
 use super::state::collection::Collection;
 use super::state::functions::Library;
-use super::state::scope::{FIELD_DEADLINES, LIBRARIES, PAGES, USERS};
+use super::state::scope::{ETCD_VERSIONS, FIELD_DEADLINES, LIBRARIES, PAGES, USERS};
 use super::state::store::{RootHeader, Store};
 
 const BUFFER_BYTES: usize = 256 * 1024;
@@ -37,6 +37,8 @@ pub struct Exported {
     pub leased_keys: u64,
     /// The ACL users, which are left out.
     pub users: u64,
+    /// Whether etcd's API has keys, which are left out too.
+    pub has_etcd_keys: bool,
 }
 
 /// Reads a snapshot from its start, and tells `progress` the size of each part that it has read.
@@ -228,6 +230,7 @@ pub fn export(
                 output.exported.libraries += 1;
             }
             USERS => output.exported.users += 1,
+            ETCD_VERSIONS => output.exported.has_etcd_keys = true,
             _ => {}
         }
         output.flush_beyond(BUFFER_BYTES)

@@ -317,8 +317,6 @@ mutations! {
         "Each key of one of etcd's leases is deleted in a revision of its own.",
     EtcdProgressOvertakes = "etcd-progress-overtakes":
         "A watch stream reports progress although a watcher still has events to get.",
-    EtcdPagesMixRevisions = "etcd-pages-mix-revisions":
-        "Each page of a range is read at the revision that is then the latest.",
 }
 
 #[cfg(feature = "testing")]

@@ -38,10 +38,9 @@ const SUBCOMMANDS: &[Spec] = &[
     internal("etcd|flow", Node, "Pause, resume or end a watch stream")
         .with(&[Flags::FAST])
         .marked(Trait::Probes)
-        .marked(Trait::NeedsNoLogin),
-    internal("etcd|status", Node, "Describe this node and the members")
-        .marked(Trait::Unrestricted)
-        .marked(Trait::ShowsTotals),
+        .marked(Trait::NeedsNoLogin)
+        .marked(Trait::Unrestricted),
+    internal("etcd|status", Node, "Describe this node and the members").marked(Trait::ShowsTotals),
     internal("etcd|login", Node, "Check the credentials")
         .marked(Trait::Unrestricted)
         .marked(Trait::ShowsTotals),

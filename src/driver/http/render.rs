@@ -45,22 +45,9 @@ impl Shape {
     pub(crate) fn render(&self, reply: &Reply) -> Response {
         let not_found = || Response::error(404, "not_found", "the key does not exist");
         match (self, reply, parts(reply)) {
-            (Shape::Health { drain_status, .. }, Reply::Error(reason), _)
-                if Unready::of(reason) == Unready::Draining =>
-            {
-                Response::error(*drain_status, "unavailable", reason)
+            (Shape::Health { needs_space, drain_status }, ..) => {
+                health(reply, *needs_space, *drain_status)
             }
-            // A full node stays ready: clients must reach it to read and to delete.
-            (Shape::Health { needs_space, .. }, Reply::Error(reason), _)
-                if *needs_space || !Unready::of(reason).is_lack_of_space() =>
-            {
-                Response::error(503, "unavailable", reason)
-            }
-            // etcd's clients read `health`.
-            (Shape::Health { needs_space: true, .. }, ..) => {
-                Response::json(&serde_json::json!({"status": "ok", "health": "true"}))
-            }
-            (Shape::Health { .. }, ..) => Response::json(&serde_json::json!({"status": "ok"})),
             (Shape::Nested, Reply::Error(error), _) if error == "ERR no such key" => not_found(),
             (Shape::Nested, Reply::Error(error), _) if error.starts_with("NOGROUP") => {
                 Response::error(404, "not_found", "the consumer group does not exist")
@@ -158,4 +145,19 @@ pub(super) fn deleted<'a>(key: &'a [u8], count: &Reply) -> Json<'a> {
         ("key", Json::Bytes(key)),
         ("deleted", Json::Bool(*count == Reply::Integer(1))),
     ])
+}
+
+/// The response of `/health`, which `needs_space`, or of `/readyz`. etcd's clients read the field `health`.
+fn health(reply: &Reply, needs_space: bool, drain_status: u16) -> Response {
+    let (status, mut body) = match reply {
+        Reply::Error(reason) if needs_space || !Unready::of(reason).is_lack_of_space() => {
+            let status = if Unready::of(reason) == Unready::Draining { drain_status } else { 503 };
+            (status, serde_json::json!({"error": {"code": "unavailable", "message": reason}}))
+        }
+        _ => (200, serde_json::json!({"status": "ok"})),
+    };
+    if needs_space {
+        body["health"] = (status == 200).to_string().into();
+    }
+    Response::json(&body).with_status(status)
 }

@@ -61,15 +61,8 @@ impl Response {
     }
 
     pub(crate) fn error(status: u16, code: &str, message: &str) -> Response {
-        let response = Response {
-            status,
-            ..Response::json(&serde_json::json!({"error": {"code": code, "message": message}}))
-        };
-        match status {
-            401 => response.with("WWW-Authenticate", "Basic realm=\"raftkv\", charset=\"UTF-8\""),
-            503 => response.with("Retry-After", "1"),
-            _ => response,
-        }
+        let body = serde_json::json!({"error": {"code": code, "message": message}});
+        Response::json(&body).with_status(status)
     }
 
     pub(crate) fn invalid(message: impl AsRef<str>) -> Response {
@@ -117,7 +110,12 @@ impl Response {
     }
 
     pub(crate) fn with_status(self, status: u16) -> Response {
-        Response { status, ..self }
+        let response = Response { status, ..self };
+        match status {
+            401 => response.with("WWW-Authenticate", "Basic realm=\"raftkv\", charset=\"UTF-8\""),
+            503 => response.with("Retry-After", "1"),
+            _ => response,
+        }
     }
 
     pub(crate) fn with_etag(self, revision: i64) -> Response {

@@ -13,11 +13,10 @@ pub(super) async fn authenticate(io: &Io) -> Result<(), Status> {
     let credentials = format!("{name}:{password}").into_bytes();
     let token = BASE64_URL_SAFE_NO_PAD.encode(&credentials);
     let command = Command { credentials: Some(credentials), ..Command::new("LOGIN", &()) };
-    let HeaderResponse { mut header } = io.run(command).await.map_err(|status| {
+    io.run::<()>(command).await.map_err(|status| {
         if status == Status::INVALID_TOKEN { Status::LOGIN_FAILED } else { status }
     })?;
-    io.identify(&mut header);
-    io.send(&AuthenticateResponse { header, token });
+    io.send(&AuthenticateResponse { header: io.header(0), token });
     Ok(())
 }
 

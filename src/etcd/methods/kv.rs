@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 use raftkv_base::limits;
-use raftkv_base::testing::bugs::{Mutation, is_on};
 
 use crate::call::{Command, Io};
 use crate::json::Json;
@@ -70,7 +69,7 @@ async fn read(
         let Page { revision, mut kvs, count, next } = io.run(command).await?;
         if response.header.is_none() {
             response.header = io.header(revision);
-            if request.revision <= 0 && !is_on(Mutation::EtcdPagesMixRevisions) {
+            if request.revision <= 0 {
                 rest.revision = revision;
             }
         }

@@ -339,12 +339,27 @@ impl Context<'_> {
 }
 
 impl User {
-    /// The part of the check that only the receiving node makes, because it depends on which commands
-    /// this build has: a session can evict others, so it is only for users who can write.
-    pub fn check_session_use(&self, table: &Table, spec: &Spec) -> Result<(), Denial> {
-        let is_allowed = !spec.has(Trait::ManagesSessions)
+    /// The part of the check that only the receiving node makes. A session can evict others, so it is only
+    /// for users who can write, which depends on the commands that this build has. The handlers of `ETCD`
+    /// check their grant again, but only a denial here is recorded.
+    pub fn check_on_arrival(&self, table: &Table, spec: &Spec) -> Result<(), Denial> {
+        let may_write =
             || table.with_subcommands().any(|spec| spec.is_write() && self.may_run_somewhere(spec));
+        let needs_grant = spec.has(Trait::Etcd) && !spec.has(Trait::Unrestricted);
+        let is_allowed = (!spec.has(Trait::ManagesSessions) || may_write())
+            && (!needs_grant || self.may_use_etcd(spec, |_| true));
         require(is_allowed, "command", spec.name.as_bytes())
+    }
+
+    /// Whether one set of its rules has the grant for an `ETCD` command, allows it, and passes `allows_keys`.
+    pub fn may_use_etcd(&self, spec: &Spec, mut allows_keys: impl FnMut(&User) -> bool) -> bool {
+        let names_it = |rule: &String| rule == "+etcd" || rule.strip_prefix('+') == Some(spec.name);
+        self.is_enabled
+            && self.rule_sets().any(|rules| {
+                (*self.name == *DEFAULT || rules.commands.iter().any(names_it))
+                    && rules.may_run(spec, None)
+                    && (rules.has_all_keys() || allows_keys(rules))
+            })
     }
 
     /// Whether its own rules or one of its selectors allow the command, on any keys.
@@ -352,7 +367,7 @@ impl User {
         self.rule_sets().any(|rules| rules.may_run(spec, None))
     }
 
-    pub(crate) fn may_run(&self, spec: &Spec, first_arg: Option<&[u8]>) -> bool {
+    pub(super) fn may_run(&self, spec: &Spec, first_arg: Option<&[u8]>) -> bool {
         self.may_run_named(spec.name, first_arg, |category| spec.is_in_category(category))
     }
 

@@ -19,7 +19,6 @@ use raftkv_commands::{CommandArgs, Flags, Group, Scope, Spec, TABLE, Trait};
 use raftkv_config::{PasswordHash, Settings};
 use raftkv_kv::acl;
 use raftkv_kv::acl::{DEFAULT, Denial, Proof, RECOVERY};
-use raftkv_kv::commands::etcd::permissions::permits;
 use raftkv_proto::args::Args;
 use raftkv_proto::batch::NEVER_LOGGED;
 use raftkv_proto::reply::{Reply, escape_echo};
@@ -331,13 +330,9 @@ fn check_in(
     }
     let store = backend.replica.uncommitted_store();
     let user = store.users().get(client.user().as_bytes());
-    let needs_grant = command.has(Trait::Etcd) && !command.has(Trait::Unrestricted);
-    if needs_grant && !user.is_some_and(|user| permits(user, command, |_| true)) {
-        return Err(Some(Denial { reason: "command", object: command.name.to_owned() }));
-    }
     acl::Context { table: &TABLE, store, scope: Scope { database, ..client.scope() } }
         .check_enabled(user, command, args)
-        .and_then(|()| user.map_or(Ok(()), |user| user.check_session_use(&TABLE, command)))
+        .and_then(|()| user.map_or(Ok(()), |user| user.check_on_arrival(&TABLE, command)))
         .map_err(Some)
 }
 

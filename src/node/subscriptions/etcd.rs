@@ -18,7 +18,7 @@ use raftkv_commands::{Access, Outcome, TABLE};
 use raftkv_etcd::messages::*;
 use raftkv_etcd::{KeyRange, Message, Push, Status};
 use raftkv_kv::commands::etcd::fail;
-use raftkv_kv::commands::etcd::permissions::{covers, permits};
+use raftkv_kv::commands::etcd::permissions::covers;
 use raftkv_kv::engine::work::Until;
 use raftkv_kv::state::etcd::{Head, Position, Version};
 use raftkv_kv::state::store::Store;
@@ -158,7 +158,7 @@ fn notice(watch_id: i64, revision: i64) -> WatchResponse {
 fn may_watch(users: &Users, user: &str, range: &KeyRange) -> bool {
     let spec = TABLE.find(b"etcd|watch").expect("it is declared");
     let user = users.get(user.as_bytes());
-    user.is_some_and(|user| permits(user, spec, |rules| covers(rules, range, Access::Read)))
+    user.is_some_and(|user| user.may_use_etcd(spec, |rules| covers(rules, range, Access::Read)))
 }
 
 impl Watcher {

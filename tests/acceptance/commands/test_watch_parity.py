@@ -12,6 +12,8 @@ EXEMPT = {
     "they change no key": """function|delete function|flush function|load function|restore
         lease|grant lease|keepalive proxy|open proxy|release proxy|settle session|close
         session|open""",
+    "WATCH cannot name their keys": """etcd|compact etcd|delete etcd|grant etcd|keepalive etcd|revoke
+        etcd|txn""",
 }
 # Cases that differ on purpose, with the reason.
 DIFFERENT = {

@@ -398,7 +398,8 @@ def test_values_are_never_html(follower):
 
 def test_operations_routes(cluster, follower):
     leader = cluster.leader_first()[0]
-    for path in ("/health", "/livez", "/readyz"):
+    assert curl(follower, "/health") == (200, {"status": "ok", "health": "true"})
+    for path in ("/livez", "/readyz"):
         assert curl(follower, path) == (200, {"status": "ok"})
     status, info = curl(follower, "/status")[1], curl(follower, "/cluster/info")[1]
     assert (status["id"], status["state"], status["leader"]) == (follower.id, "follower", leader.id)

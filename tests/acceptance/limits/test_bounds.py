@@ -315,9 +315,12 @@ CONSTANT_SIZE = """
     script|exists script|flush script|load
     mirror|end mirror|get mirror|protect mirror|result mirror|set raft|backedup xsetpending
     proxy|open proxy|release proxy|settle
+    etcd|compact etcd|grant etcd|keepalive etcd|revoke
 """
 # The size of their replies has a fixed limit.
-FIXED_LIMIT = "lease|list lease|ttl lockinfo"
+FIXED_LIMIT = "lease|list lease|ttl lockinfo etcd|delete etcd|page etcd|read etcd|txn"
+# Their replies are smaller than the stored leases or keys that they list.
+LISTINGS = "etcd|leases etcd|ttl"
 # They run other commands, as in FORMS.
 WRAPPERS = "eval eval_ro evalsha evalsha_ro txn"
 
@@ -354,7 +357,7 @@ def test_every_data_command_is_classified(node):
     }
     commands = (command for case in MEMORY for command in expand(case.text))
     tested = {"|".join(command[:words]).lower() for command in commands for words in (1, 2)}
-    exempt = set(f"{CONSTANT_SIZE} {FIXED_LIMIT} {WRAPPERS}".split())
+    exempt = set(f"{CONSTANT_SIZE} {FIXED_LIMIT} {LISTINGS} {WRAPPERS}".split())
     assert data_commands - tested - exempt == set(), "add these to MEMORY or CONSTANT_SIZE"
     assert exempt <= set(names)
     assert set(QUICK) <= {f"{case.data}:{case.text}" for case in MEMORY}

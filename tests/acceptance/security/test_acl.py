@@ -32,7 +32,7 @@ TENANT = "+@all -@admin ~app:* &app:*"
 OPEN_PROXY_COMMANDS = {
     f"proxy|{it}" for it in ("attach", "check", "queued", "remote", "resume", "status", "waited")
 }
-OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health"} | OPEN_PROXY_COMMANDS
+OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health", "etcd|flow"} | OPEN_PROXY_COMMANDS
 OPEN_ROUTES = {"/", "/openapi.json", "/health", "/livez", "/readyz"}
 REPORT_ROUTES = {"/status", "/cluster/info", "/stats", "/metrics", "/history"}
 # Their commands are in @dangerous.
@@ -192,7 +192,7 @@ def test_proxy_commands_without_a_login_reveal_no_data_and_grant_nothing(followe
 def test_every_command_needs_its_permission(follower):
     user(follower, "-@all ~* &*")
     table = command_table(follower)
-    commands = [spec.example() for spec in table if spec.name not in OPEN_COMMANDS]
+    commands = [spec.example() for spec in table if spec.name not in OPEN_COMMANDS | {"etcd|login"}]
     assert not_refused(lambda: follower.connect(*APP), commands, "NOPERM") == {}
 
 

@@ -369,11 +369,14 @@ OWN_CATEGORIES = {
     "@write @stream @fast": "xackdel xcfgset xdelex xidmprecord xnack",
     "@write @string @slow": "msetex",
     "@write @string @slow @blocking": "acquire",
-    "@keyspace @read @slow": "kinfo klist krange lease|list lockinfo locklist",
+    "@keyspace @read @slow": """kinfo klist krange lease|list lockinfo locklist
+        etcd|leases etcd|page etcd|read etcd|ttl etcd|watch""",
     "@keyspace @read @fast": "lease|ttl",
-    "@keyspace @write @slow": "kdel lease|attach lease|revoke",
+    "@keyspace @write @slow": """kdel lease|attach lease|revoke
+        etcd|compact etcd|delete etcd|grant etcd|keepalive etcd|revoke etcd|txn""",
     "@keyspace @write @fast": "lease|grant lease|keepalive",
-    "@keyspace @slow": "lease|help",
+    "@keyspace @slow": "lease|help etcd|login etcd|status",
+    "@keyspace @fast": "etcd|flow",
     "@read @slow": "kwatch kunwatch",
     "@read @slow @blocking": "kread",
     "@write @slow @transaction": "txn",
@@ -382,7 +385,7 @@ OWN_CATEGORIES = {
         proxy|waited proxy|queued""",
     "@slow @connection": "client|capa client|readmode session|do session|help",
     "@write @stream @slow": "xsetpending",
-    "@slow": """lease mirror proxy raft sentinel session
+    "@slow": """etcd lease mirror proxy raft sentinel session
         raft|health raft|info raft|nodes raft|report""",
     "@admin @slow @dangerous": """config|reload raft|add raft|export raft|log raft|move
         raft|promote raft|remove raft|replace raft|retry raft|snapshot raft|transfer
@@ -398,6 +401,9 @@ CATEGORIES_OF = {
 }
 # Stands for the permission to run any command that is replicated as a write.
 ANY_WRITE = "any-write"
+# Stands for a rule that names `etcd`. No rule for Redis's commands and keys implies it.
+ETCD_GRANT = "etcd-grant"
+ETCD_COMMANDS = "PAGE READ DELETE TXN COMPACT GRANT REVOKE KEEPALIVE TTL LEASES WATCH STATUS"
 # Any 16 bytes are a position in the sequence of messages.
 CURSOR = "0" * 16
 
@@ -481,6 +487,8 @@ OWN_COMMANDS = [
     Case("PROXY RELEASE 999999999 1", SESSIONS, needs=ANY_WRITE),
     Case("PROXY SETTLE unused", SESSIONS, needs=ANY_WRITE),
     # It lists the members only for a user who may run RAFT NODES.
+    *(Case(f"ETCD {name} ''", NOTHING, needs="") for name in ("FLOW", "LOGIN")),
+    *(Case(f"ETCD {name} ''", NOTHING, needs=ETCD_GRANT) for name in ETCD_COMMANDS.split()),
     Case("PROXY STATUS 0", NOTHING, needs=""),
     Case("PROXY WAITED 0", NOTHING, needs=""),
     Case("PROXY QUEUED 0", NOTHING, needs=""),
@@ -599,6 +607,8 @@ class Rules(NamedTuple):
         return self.commands + (f" %{self.access}~* &*" if self.access else "")
 
     def may_run(self, name, categories):
+        if name == ETCD_GRANT:
+            return "+etcd" in self.commands.split()
         if name == ANY_WRITE:
             writes = [name for name, own in categories.items() if "@write" in own]
             writes += ["publish", "eval", "raft|backedup"]
@@ -796,7 +806,7 @@ def test_user_without_commands_cannot_append_to_the_log(new_node):
     ]
     open_to_all = {"raft health", "proxy attach", "proxy resume", "proxy status"}
     open_to_all |= {"proxy waited", "proxy queued"}
-    open_to_all |= {"proxy check", "proxy remote"}
+    open_to_all |= {"proxy check", "proxy remote", "etcd flow", "etcd login"}
     assert {" ".join(line.split()[:2]) for line in accepted} == open_to_all
     assert node.info()["raft_commit_index"] == before
     assert node.call("SESSION", "DO", session, 1, 1, "SET", "k", "v") == "OK"

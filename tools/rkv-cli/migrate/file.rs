@@ -177,7 +177,7 @@ pub fn export(
     let mut convert = |out: &mut dyn io::Write| {
         rdb_export::export(&mut snapshot, &mut scratch, out, |bytes| report.bar.inc(bytes))
     };
-    let Exported { keys, libraries, leased_keys, users } = match wanted.is_stdout() {
+    let Exported { keys, libraries, leased_keys, users, has_etcd_keys } = match wanted.is_stdout() {
         true => convert(&mut io::stdout().lock())?,
         false => {
             let mut target = Target::begin(&wanted)?;
@@ -194,6 +194,9 @@ pub fn export(
     if users > 0 {
         report
             .note(&format!("note: RDB has no ACL users; {users} are not exported (see ACL LIST)"));
+    }
+    if has_etcd_keys {
+        report.note("note: the keys of etcd's API are not exported; a backup or etcdctl make-mirror copies them");
     }
     Ok(format!("exported: {keys}, libraries: {libraries}"))
 }

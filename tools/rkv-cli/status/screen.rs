@@ -46,7 +46,7 @@ pub fn render(diagnosis: &Diagnosis, paint: Paint) -> String {
         out += &format!("\n{}\nContinuous backup: {backup}\n", table(&diagnosis.members, paint));
         out.extend(diagnosis.etcd.map(|it| {
             format!(
-                "etcd's API: {} keys in {}, at revision {}\n",
+                "etcd's API: keys {}, size {}, revision {}\n",
                 it.keys,
                 size(it.bytes),
                 it.revision

@@ -7,24 +7,13 @@
 use raftkv_etcd::{KeyRange, Status};
 
 use super::require;
-use crate::acl::{DEFAULT, User};
+use crate::acl::User;
 use crate::dispatch::prelude::*;
 use crate::state::store::Store;
 
-/// Whether one set of the user's rules has the grant, allows the command and passes `allows`.
-pub fn permits(user: &User, spec: &Spec, mut allows: impl FnMut(&User) -> bool) -> bool {
-    user.is_enabled
-        && user.rule_sets().any(|rules| {
-            let names_it =
-                |rule: &String| rule == "+etcd" || rule.strip_prefix('+') == Some(spec.name);
-            let is_granted = *user.name == *DEFAULT || rules.commands.iter().any(names_it);
-            is_granted && rules.may_run(spec, None) && (rules.has_all_keys() || allows(rules))
-        })
-}
-
 pub(super) fn check(call: &Call<'_>, allows: impl FnMut(&User) -> bool) -> Outcome<()> {
     let is_checked = call.user.as_ref().filter(|_| !call.job.is_resumed);
-    require(is_checked.is_none_or(|user| permits(user, call.spec, allows)), Status::DENIED)
+    require(is_checked.is_none_or(|user| user.may_use_etcd(call.spec, allows)), Status::DENIED)
 }
 
 pub fn covers(rules: &User, range: &KeyRange, access: Access) -> bool {

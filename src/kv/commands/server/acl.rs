@@ -108,7 +108,7 @@ fn dry_run(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
     }
     let verdict = Context { table, store, scope }.check(user, command, tried);
     let Err(Denial { reason, object }) =
-        verdict.and_then(|()| user.check_session_use(table, command))
+        verdict.and_then(|()| user.check_on_arrival(table, command))
     else {
         return Ok(Reply::OK);
     };

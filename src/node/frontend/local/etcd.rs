@@ -14,12 +14,8 @@ pub(crate) const HANDLERS: Handlers = &[
     ("etcd|watch", watch),
     ("etcd|flow", set_flow),
     ("etcd|status", report),
-    ("etcd|login", |call, _| respond(&HeaderResponse { header: header(call) })),
+    ("etcd|login", |_, _| respond(&())),
 ];
-
-fn header(call: &NodeCall<'_>) -> Option<ResponseHeader> {
-    ResponseHeader::at(call.backend.replica.outline().totals().etcd.revision)
-}
 
 fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let StreamRequest { stream, request, .. } = request(args)?;
@@ -59,7 +55,7 @@ fn report(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let alarms = [(is_full, alarm::NOSPACE), (raft.is_contradicted(), alarm::CORRUPT)];
     let alarms = alarms.into_iter().filter(|(is_raised, _)| *is_raised);
     let status = StatusResponse {
-        header: header(call),
+        header: ResponseHeader::at(head.revision),
         version: VERSION.into(),
         db_size: head.bytes,
         db_size_in_use: head.bytes,
