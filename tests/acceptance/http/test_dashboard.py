@@ -450,8 +450,24 @@ def test_user_who_may_not_see_locks_is_warned_and_can_still_save(page, node):
     assert node.call("LEASE", "REVOKE", 7) == 1
 
 
+def check_etcd_tiles(page, node):
+    """They appear with the first write, and the longest revision fits on one line."""
+    values = page.locator("#summary div", has_text="etcd").locator("dd")
+    expect(values).to_have_count(0)
+    for key in ("YQ==", "Yg==", "Yg=="):
+        page.request.post(f"{node.url}/v3/kv/put", data={"key": key}, fail_on_status_code=True)
+    expect_text(page, "#summary", re.compile(r"etcd keys2etcd data[1-9][\d.]* (Ki)?Betcd revision4$"))
+
+    revision = 10**14 - 1
+    stats = page.request.get(f"{node.url}/stats").json() | {"etcd_revision": revision}
+    page.route("**/stats", lambda route: route.fulfill(json=stats))
+    expect(values.last).to_have_text(str(revision))
+    assert values.last.bounding_box()["height"] == values.first.bounding_box()["height"]
+    assert page.locator("html").evaluate("root => root.scrollWidth") <= page.viewport_size["width"]
+
+
 @pytest.mark.slow
-def test_paging_and_search_on_a_narrow_screen(page, node):
+def test_paging_search_and_tiles_on_a_narrow_screen(page, node):
     page.set_viewport_size({"width": 360, "height": 740})
     page.goto(node.url)
     expect_text(page, "#summary", "Keys")
@@ -462,6 +478,7 @@ def test_paging_and_search_on_a_narrow_screen(page, node):
     assert page.locator("html").evaluate("root => root.scrollWidth") <= 360
     page.fill("#search", "key:000007")
     expect_keys(page, "key:000007")
+    check_etcd_tiles(page, node)
 
 
 @pytest.mark.slow

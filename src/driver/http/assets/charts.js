@@ -185,13 +185,15 @@ function showSummary(stats) {
     Keys: stats.keys.toLocaleString(),
     Data: formatBytes(stats.memory_used_bytes),
     "Memory limit": stats.memory_limit_bytes ? formatBytes(stats.memory_limit_bytes) : "none",
-    ...etcd,
     "Free disk": formatBytes(stats.disk_free_bytes),
     "Backup age": backupAge === undefined ? "no report" : formatDuration(Math.floor(backupAge)),
     Clients: stats.clients.toLocaleString(),
     Uptime: formatDuration(stats.uptime_seconds),
     Version: Object.keys(stats.build_info)[0],
-  }).map(([name, value]) => html("div", {}, html("dt", {}, name), html("dd", {}, value)));
+    ...etcd,
+  }).map(([name, value]) =>
+    html("div", { "data-name": name }, html("dt", {}, name), html("dd", {}, value)),
+  );
   render(byId("summary"), tiles);
 }
 
