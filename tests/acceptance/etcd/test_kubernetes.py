@@ -18,6 +18,7 @@ from etcd_applications import start_program, start_secure_store
 from etcd_servers import FAULTS, endpoints
 from harness import HOST, TIMEOUT_S, wait_for
 from security import issue, key_of, run
+from transfer import slowly
 
 NAMESPACE = "/api/v1/namespaces/shop"
 CONFIG_MAPS, PODS, EVENTS = (f"{NAMESPACE}/{kind}" for kind in ("configmaps", "pods", "events"))
@@ -85,7 +86,7 @@ class ControlPlane:
             return self.request("GET", "/readyz").ok
 
         # It uses several seconds of CPU time before it is ready.
-        wait_for("the API server", is_ready, 3 * TIMEOUT_S)
+        wait_for("the API server", slowly(is_ready), 3 * TIMEOUT_S)
 
     def keep_manager_running(self):
         """The manager exits if it cannot renew its Lease for 10 s. A kubelet would then restart it."""
@@ -144,7 +145,7 @@ class ControlPlane:
 
     def wait_for_controllers(self, what, probe):
         # A restarted manager first waits for its predecessor's Lease to expire.
-        wait_for(what, lambda: self.keep_manager_running() or probe(), 3 * TIMEOUT_S)
+        wait_for(what, slowly(lambda: self.keep_manager_running() or probe()), 3 * TIMEOUT_S)
 
     def wait_for_pods(self, count):
         self.wait_for_controllers(f"{count} pods", lambda: len(self.call("GET", PODS)["items"]) == count)
@@ -259,11 +260,14 @@ def check_compaction_and_expiry(plane, old_page):
     def next_page():
         return plane.call("GET", CONFIG_MAPS, also=[GONE], limit=PAGE, **{"continue": old_page["metadata"]["continue"]})
 
-    wait_for("the compaction", lambda: next_page().get("reason") == "Expired")
+    def has_expired():
+        return plane.call("GET", f"{EVENTS}/brief", also=[404]).get("code") == 404
+
+    wait_for("the compaction", slowly(lambda: next_page().get("reason") == "Expired"))
     refusal = next(plane.events(CONFIG_MAPS, version(old_page)))
     assert (refusal["type"], refusal["object"]["code"]) == ("ERROR", GONE)
     assert plane.call("GET", CONFIG_MAPS)["items"] == before
-    wait_for("the event's lease to end", lambda: plane.call("GET", f"{EVENTS}/brief", also=[404]).get("code") == 404)
+    wait_for("the event's lease to end", slowly(has_expired))
 
 
 @pytest.mark.slow

@@ -21,6 +21,7 @@ from etcd_applications import start_program, start_secure_store
 from etcd_servers import hung_node, leader_kill, rolling_restart
 from harness import HOST, TIMEOUT_S, wait_for
 from security import run
+from transfer import slowly
 
 pytestmark = pytest.mark.slow
 
@@ -74,7 +75,7 @@ class Member:
         return requests.get(self.url + path, timeout=TIMEOUT_S)
 
     def wait_until(self, role):
-        wait_for(f"{self.name} to be the {role}", lambda: self.get(f"/{role}").ok)
+        wait_for(f"{self.name} to be the {role}", slowly(lambda: self.get(f"/{role}").ok))
 
     def sql(self, statement):
         psql = Path(os.environ["POSTGRES"]).with_name("psql")
@@ -121,7 +122,7 @@ def new_pair(new_cluster, new_etcd, cleanup):
 
 def replicate(primary, standby, order):
     primary.sql(f"INSERT INTO orders VALUES ({order})")
-    wait_for("the standby's copy", lambda: standby.sql(f"SELECT id FROM orders WHERE id = {order}"))
+    wait_for("the standby's copy", slowly(lambda: standby.sql(f"SELECT id FROM orders WHERE id = {order}")))
 
 
 def test_primary_stays_through_faults(new_pair):
@@ -173,7 +174,7 @@ def test_standby_takes_over_when_postgres_dies(new_pair):
     # By default, Patroni restarts PostgreSQL in place, and gives up the leader key only after 5 minutes.
     _, primary, standby = new_pair(primary_start_timeout=0)
     replicate(primary, standby, 1)
-    wait_for("a candidate", lambda: primary.get("/cluster").text.count('"streaming"') == 1)
+    wait_for("a candidate", slowly(lambda: primary.get("/cluster").text.count('"streaming"') == 1))
     primary.crash_postgres()
     assert_takes_over(standby)
     assert not primary.get("/primary").ok
@@ -181,6 +182,6 @@ def test_standby_takes_over_when_postgres_dies(new_pair):
 
 def assert_takes_over(standby):
     standby.wait_until("primary")
-    wait_for("the end of recovery", lambda: standby.sql("SELECT pg_is_in_recovery()") == "f")
+    wait_for("the end of recovery", slowly(lambda: standby.sql("SELECT pg_is_in_recovery()") == "f"))
     standby.sql("INSERT INTO orders VALUES (2)")
     assert standby.sql("SELECT sum(id) FROM orders") == "3"

@@ -66,6 +66,8 @@ def contents(server, keys):
 
 
 def is_equal(case, ours, theirs):
+    if ours == theirs:
+        return True
     if "STOREDIST" in case.form and ours[0][0] == theirs[0][0] == "zset":
         # The two servers compute a distance with different libraries.
         (kind, members, deadline), *other_databases = theirs
