@@ -972,7 +972,7 @@ def test_catch_up_under_load_stays_within_the_documented_bound(new_cluster, clea
 
     writer = start_writer()
     # The peak depends on how far behind the follower is when it takes its own snapshot.
-    for outage in range(4 if STOPWATCH else 2):
+    for outage in range(4):
         follower.kill()
         # The leader discards the entries that the follower needs, and must send a snapshot.
         wait_for_snapshots(leader, 2)

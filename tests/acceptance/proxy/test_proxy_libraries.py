@@ -42,8 +42,6 @@ NODE_PACKAGES = {"ioredis": ["ioredis"], "node-redis": ["redis"], "bullmq": ["bu
 PYTHON_MODULES = {"redis-py": "redis", "celery": "celery"}
 FAULTS = ["kill", "hang", "cut", "cut replies", "cut peers"]
 ROLES = ["leader", "follower"]
-# Each round applies every fault in both roles. The run on a quiet machine has time for a second one.
-ROUNDS = 2 if STOPWATCH else 1
 # A workload cannot complete this many batches on replies that were already in flight.
 STEP = 5
 # After its own timeout, redis-py resends a write and gets INDOUBT. Only a quiet machine avoids that.
@@ -177,7 +175,7 @@ def test_redis_py_sees_no_kill_or_lost_reply(new_cluster):
 @pytest.mark.measures
 @pytest.mark.parametrize("library", [*NODE_PACKAGES, *PYTHON_MODULES])
 def test_library_sees_no_fault(new_cluster, library):
-    check(new_cluster(3), library, ROUNDS * list(itertools.product(FAULTS, ROLES)))
+    check(new_cluster(3), library, 2 * list(itertools.product(FAULTS, ROLES)))
 
 
 def assert_each_job_ran_once(report, server):
