@@ -31,6 +31,7 @@ mod file;
 mod security;
 pub mod settings;
 mod sources;
+mod token;
 mod values;
 
 use std::path::PathBuf;
@@ -41,6 +42,7 @@ pub(crate) use security::AuthSettings;
 pub use security::{ClientCertificates, PasswordHash, TlsMode, TlsSettings};
 pub use settings::Settings;
 pub use sources::{HOLD, Sources, parse_switch};
+pub use token::Token;
 pub use values::{ClientConfig, NodeConfig, RaftConfig, Readmit, Redirect, SyncMode};
 pub(crate) use values::{ClusterConfig, LimitsConfig, ListenConfig, LogConfig, StorageConfig};
 

@@ -130,7 +130,7 @@ pub struct AuthSettings {
 
 /// SHA-256, as Redis ACL rules define it. Compared in constant time and never printed.
 #[derive(Clone, Copy, Eq)]
-pub struct PasswordHash([u8; 32]);
+pub struct PasswordHash(pub(crate) [u8; 32]);
 
 impl PasswordHash {
     pub fn of(password: &[u8]) -> PasswordHash {

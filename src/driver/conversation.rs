@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raftkv_base::limits;
 use raftkv_base::limits::{Sizes, scaled};
-use raftkv_base::types::{ClientId, RequestSeq, ServerId, SessionId};
+use raftkv_base::types::{ClientId, RequestSeq, ServerId, SessionId, Term};
 use raftkv_commands::reserve::Purpose;
 use raftkv_node::{Request, Requests};
 use raftkv_proto::args::Args;
@@ -189,6 +189,13 @@ impl Conversation {
     pub fn end_input(&mut self, output: &mut Vec<u8>) {
         if let Wire::Http(session) = &mut self.wire {
             session.end_input(output);
+        }
+    }
+
+    /// Tells the calls of etcd's API that are in progress about the node's new term.
+    pub fn set_term(&mut self, term: Term) {
+        if let Wire::Http(session) = &mut self.wire {
+            session.set_term(term);
         }
     }
 

@@ -12,6 +12,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use prost::Message;
+use raftkv_config::Token;
 use serde_json::Value;
 
 use crate::json::Json;
@@ -33,13 +34,13 @@ pub struct Command {
     pub argument: Vec<u8>,
     /// Whether the node may answer from its own state.
     pub is_stale: bool,
-    /// `user:password`, if the command does not run with the credentials of its call.
-    pub credentials: Option<Vec<u8>>,
+    /// It is set if the command does not run with the credentials of its call.
+    pub token: Option<Token>,
 }
 
 impl Command {
     pub(crate) fn new(name: &'static str, argument: &impl Message) -> Command {
-        Command { name, argument: argument.encode_to_vec(), is_stale: false, credentials: None }
+        Command { name, argument: argument.encode_to_vec(), is_stale: false, token: None }
     }
 }
 

@@ -23,7 +23,7 @@ mod requests;
 mod status;
 
 pub use call::{Call, Command, Format, Push};
-pub use methods::Method;
+pub use methods::{Method, token_of};
 pub use prost::Message;
 pub use requests::{KeyRange, Operation};
 pub use status::{Code, Status};

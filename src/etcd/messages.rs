@@ -215,17 +215,26 @@ messages! {
         1 id as "ID": i64 = (int64),
         2 keys: bool = (bool),
     }
-    /// The response to any call on one lease. Only `LeaseTimeToLive` has the last two fields.
+    /// The argument of `ETCD TTL` and `ETCD LEASES`, which return long lists in pages.
+    LeaseQuery {
+        1 id: i64 = (int64),
+        2 keys: bool = (bool),
+        3 start: Bytes = (bytes = "bytes"),
+    }
+    /// The response to any call on one lease. Only `LeaseTimeToLive` has the fields after the TTL.
+    /// `next` is the start of the next page, and is never sent to a client.
     LeaseResponse {
         1 header: Option<ResponseHeader> = (message, optional),
         2 id as "ID": i64 = (int64),
         3 ttl as "TTL": i64 = (int64),
         4 granted_ttl as "grantedTTL": i64 = (int64),
         5 keys: Vec<Bytes> = (bytes = "bytes", repeated),
+        15 next: Bytes = (bytes = "bytes"),
     }
     LeaseLeasesResponse {
         1 header: Option<ResponseHeader> = (message, optional),
         2 leases: Vec<LeaseRequest> = (message, repeated),
+        15 next: Bytes = (bytes = "bytes"),
     }
     Member {
         1 id as "ID": u64 = (uint64),

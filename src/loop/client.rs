@@ -75,7 +75,7 @@ pub(super) struct Client {
     pub(super) stream: Stream,
     /// A proxy has asked to share the socket, so this client is gone.
     pub(super) is_shared: bool,
-    conversation: Conversation,
+    pub(super) conversation: Conversation,
     pub(super) account: Account,
     backlog: Backlog,
     /// Set once its backlog has exceeded the budget: the commands skipped and not yet answered. No

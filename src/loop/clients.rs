@@ -16,7 +16,7 @@ use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 use raftkv_base::limits;
 use raftkv_base::testing::recount;
-use raftkv_base::types::{ClientId, Instant, Lineage};
+use raftkv_base::types::{ClientId, Instant, Lineage, Term};
 use raftkv_commands::reserve::{Occupant, Place, Places, Source};
 use raftkv_config::Settings;
 use raftkv_driver::conversation::{Conversation, Inbox};
@@ -134,6 +134,13 @@ impl Clients {
     /// Updates the lineage that framed clients are greeted with.
     pub(super) fn set_lineage(&mut self, lineage: Lineage) {
         self.host.lineage = lineage;
+    }
+
+    /// Updates the term in the responses of etcd's API, also for the calls in progress.
+    pub(super) fn set_term(&mut self, term: Term) {
+        if std::mem::replace(&mut self.policy.term, term) != term {
+            self.slots.iter_mut().for_each(|(_, client)| client.conversation.set_term(term));
+        }
     }
 
     pub(super) fn ledger(&mut self) -> &mut Ledger {

@@ -635,7 +635,7 @@ impl Steps for Server {
             self.handle(Input::ClientArrived { client, info });
         }
         self.report_certificates();
-        self.clients.policy.term = self.node.raft().current_term();
+        self.clients.set_term(self.node.raft().current_term());
         let tls = &self.node.settings().tls;
         self.clients.policy.requires_auth =
             self.node.requires_auth() || tls.requires_certificate(tls.http);

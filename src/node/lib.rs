@@ -68,7 +68,7 @@ pub use effect::Effect;
 pub use facts::{ClientInfo, Facts};
 pub use membership::former::FormerMembers;
 pub use membership::{Verdict, placement};
-pub use requests::{HttpContext, Request, Requests};
+pub use requests::{HttpContext, HttpCredentials, Request, Requests};
 pub use status::{Peer, PeersStamp, Role, Status};
 pub use telemetry::events::Pause;
 pub use telemetry::metrics::{HostMetrics, PeerTraffic};

@@ -11,6 +11,7 @@ use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_base::types::ClientId;
 use raftkv_commands::server::connection::ReadMode;
+use raftkv_config::Token;
 use raftkv_proto::args::Args;
 use raftkv_proto::frame::SessionMark;
 use raftkv_proto::otlp::TraceParent;
@@ -38,8 +39,17 @@ pub struct HttpContext {
     /// `None` for the node's default.
     pub read_mode: Option<ReadMode>,
     pub database: u8,
-    pub credentials: Option<Vec<u8>>,
+    pub credentials: Option<HttpCredentials>,
     pub trace_parent: Option<TraceParent>,
+}
+
+/// What an HTTP request logs in with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum HttpCredentials {
+    /// `user:password`, or the default user's password.
+    Password(Vec<u8>),
+    /// Only etcd's API accepts it.
+    Token(Token),
 }
 
 /// One command's place in the arena.

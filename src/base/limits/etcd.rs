@@ -26,7 +26,7 @@ pub const ETCD_BODY_REQUESTS: usize = 1024;
 /// is refused before anything is changed. A range outside a transaction has no such limit.
 pub const ETCD_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
-/// The work for one page of a range. The rest of the range takes further commands.
+/// The work for one page of a range or a list. The rest takes further commands.
 pub const ETCD_PAGE_WORK: usize = 1024 * 1024;
 
 /// The shortest and the longest TTL of a lease, in seconds, as in etcd. A shorter one is raised, and a

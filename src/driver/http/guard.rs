@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use raftkv_base::types::Term;
-use raftkv_node::HttpContext;
+use raftkv_node::{HttpContext, HttpCredentials};
 use raftkv_proto::http::Request;
 use raftkv_proto::otlp::TraceParent;
 
@@ -30,7 +30,7 @@ pub(super) fn context(request: &Request) -> Result<HttpContext, Response> {
     Ok(HttpContext {
         credentials: request
             .header("authorization")
-            .map(|header| credentials(header).ok_or_else(invalid))
+            .map(|header| credentials(header).map(HttpCredentials::Password).ok_or_else(invalid))
             .transpose()?,
         trace_parent: request.header("traceparent").and_then(TraceParent::parse),
         ..HttpContext::default()

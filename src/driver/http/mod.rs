@@ -26,6 +26,7 @@ use conditions::Conditions;
 use etcd::{Connection, Ending, Gateway};
 pub use guard::Policy;
 use raftkv_base::limits;
+use raftkv_base::types::Term;
 use raftkv_proto::http::{BODY_BYTES, Decoder, Invalid, Request};
 use raftkv_proto::reply::{OVER_LARGE_MEMORY, Reply};
 use render::Shape;
@@ -123,6 +124,14 @@ impl Session {
                 out.extend_from_slice(&body);
             }
             _ => self.close(out),
+        }
+    }
+
+    pub(crate) fn set_term(&mut self, term: Term) {
+        match &mut self.state {
+            State::Gateway(gateway) => gateway.identity.raft_term = term.0,
+            State::Grpc(connection) => connection.identity.raft_term = term.0,
+            _ => {}
         }
     }
 

@@ -65,6 +65,13 @@ impl Response {
         Response::json(&body).with_status(status)
     }
 
+    /// Gives an [`error`](Response::error) another body, which `body_of` makes from its message.
+    pub(crate) fn reshaped(self, body_of: impl FnOnce(&str) -> serde_json::Value) -> Response {
+        let own: serde_json::Value = serde_json::from_slice(&self.body).unwrap_or_default();
+        let body = body_of(own["error"]["message"].as_str().unwrap_or_default());
+        Response { body: Response::json(&body).body, ..self }
+    }
+
     pub(crate) fn invalid(message: impl AsRef<str>) -> Response {
         Response::error(400, "invalid", message.as_ref())
     }
@@ -165,7 +172,7 @@ pub(super) fn write_common_head(status: u16, out: &mut Vec<u8>) {
     out.extend_from_slice(b"Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n");
 }
 
-fn status_line(status: u16) -> &'static str {
+pub(super) fn status_line(status: u16) -> &'static str {
     match status {
         200 => "200 OK",
         304 => "304 Not Modified",

@@ -1,31 +1,29 @@
 //! Logins, and the calls that describe the cluster.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use raftkv_config::Token;
 
 use crate::call::{Command, Io};
 use crate::messages::*;
 use crate::{Code, Status};
 
-/// A token encodes the credentials, and each request checks them again. It therefore works on every
-/// node, and stops working when the password changes.
+/// The cluster does not store the token, so this only tries it.
 pub(super) async fn authenticate(io: &Io) -> Result<(), Status> {
     let AuthenticateRequest { name, password } = io.request().await?;
-    let credentials = format!("{name}:{password}").into_bytes();
-    let token = BASE64_URL_SAFE_NO_PAD.encode(&credentials);
-    let command = Command { credentials: Some(credentials), ..Command::new("LOGIN", &()) };
+    let token = Token::new(name.as_bytes(), password.as_bytes());
+    let text = BASE64_URL_SAFE_NO_PAD.encode(token.as_bytes());
+    let command = Command { token: Some(token), ..Command::new("LOGIN", &()) };
     io.run::<()>(command).await.map_err(|status| {
         if status == Status::INVALID_TOKEN { Status::LOGIN_FAILED } else { status }
     })?;
-    io.send(&AuthenticateResponse { header: io.header(0), token });
+    io.send(&AuthenticateResponse { header: io.header(0), token: text });
     Ok(())
 }
 
-impl Command {
-    /// The `user:password` of a token from `Authenticate`. Any other token has an empty password.
-    pub fn credentials_of(token: &[u8]) -> Vec<u8> {
-        let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
-        BASE64_URL_SAFE_NO_PAD.decode(token).unwrap_or_default()
-    }
+/// The token from `Authenticate` in a call's header.
+pub fn token_of(header: &[u8]) -> Token {
+    let text = header.strip_prefix(b"Bearer ").unwrap_or(header);
+    Token::from_bytes(BASE64_URL_SAFE_NO_PAD.decode(text).unwrap_or_default())
 }
 
 async fn report(io: &Io) -> Result<(StatusResponse, Report), Status> {

@@ -1,4 +1,4 @@
-//! The calls on keys and leases that have one response.
+//! The calls on keys.
 
 use std::collections::BTreeMap;
 
@@ -156,7 +156,10 @@ pub(super) async fn range(io: &Io) -> Result<(), Status> {
 }
 
 /// Runs a call that is one command with the same messages.
-async fn forward<Request: Message + Default + Json, Response: Message + Default + Json>(
+pub(super) async fn forward<
+    Request: Message + Default + Json,
+    Response: Message + Default + Json,
+>(
     io: &Io,
     name: &'static str,
     header: fn(&mut Response) -> &mut Option<ResponseHeader>,
@@ -169,20 +172,4 @@ async fn forward<Request: Message + Default + Json, Response: Message + Default 
 
 pub(super) async fn compact(io: &Io) -> Result<(), Status> {
     forward::<CompactionRequest, HeaderResponse>(io, "COMPACT", |it| &mut it.header).await
-}
-
-pub(super) async fn grant(io: &Io) -> Result<(), Status> {
-    forward::<LeaseGrantRequest, LeaseResponse>(io, "GRANT", |it| &mut it.header).await
-}
-
-pub(super) async fn revoke(io: &Io) -> Result<(), Status> {
-    forward::<LeaseRequest, HeaderResponse>(io, "REVOKE", |it| &mut it.header).await
-}
-
-pub(super) async fn time_to_live(io: &Io) -> Result<(), Status> {
-    forward::<LeaseRequest, LeaseResponse>(io, "TTL", |it| &mut it.header).await
-}
-
-pub(super) async fn leases(io: &Io) -> Result<(), Status> {
-    forward::<Empty, LeaseLeasesResponse>(io, "LEASES", |it| &mut it.header).await
 }

@@ -3,7 +3,10 @@
 mod cluster;
 mod coordination;
 mod kv;
+mod leases;
 mod streams;
+
+pub use cluster::token_of;
 
 use crate::call::{Io, Task};
 use crate::{Code, Status};
@@ -42,11 +45,11 @@ static METHODS: &[Method] = methods! {
     "/etcdserverpb.KV/DeleteRange" ["kv/deleterange"] false kv::delete;
     "/etcdserverpb.KV/Compact" ["kv/compaction"] false kv::compact;
     "/etcdserverpb.Watch/Watch" ["watch"] true streams::watch;
-    "/etcdserverpb.Lease/LeaseGrant" ["lease/grant"] false kv::grant;
-    "/etcdserverpb.Lease/LeaseRevoke" ["lease/revoke", "kv/lease/revoke"] false kv::revoke;
+    "/etcdserverpb.Lease/LeaseGrant" ["lease/grant"] false leases::grant;
+    "/etcdserverpb.Lease/LeaseRevoke" ["lease/revoke", "kv/lease/revoke"] false leases::revoke;
     "/etcdserverpb.Lease/LeaseKeepAlive" ["lease/keepalive"] true streams::keep_alive;
-    "/etcdserverpb.Lease/LeaseTimeToLive" ["lease/timetolive", "kv/lease/timetolive"] false kv::time_to_live;
-    "/etcdserverpb.Lease/LeaseLeases" ["lease/leases", "kv/lease/leases"] false kv::leases;
+    "/etcdserverpb.Lease/LeaseTimeToLive" ["lease/timetolive", "kv/lease/timetolive"] false leases::time_to_live;
+    "/etcdserverpb.Lease/LeaseLeases" ["lease/leases", "kv/lease/leases"] false leases::list;
     "/v3lockpb.Lock/Lock" ["lock/lock"] false coordination::lock;
     "/v3lockpb.Lock/Unlock" ["lock/unlock"] false coordination::unlock;
     "/v3electionpb.Election/Campaign" ["election/campaign"] false coordination::campaign;

@@ -82,7 +82,7 @@ pub struct User {
     pub(crate) has_no_password: bool,
     /// The node's `auth.password_file` counts as a password.
     pub uses_file: bool,
-    pub(crate) passwords: Vec<PasswordHash>,
+    pub passwords: Vec<PasswordHash>,
     /// The last matching `+` or `-` rule decides, or else `has_all_commands`.
     pub(crate) commands: Vec<String>,
     pub(crate) has_all_commands: bool,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raftkv_config::PasswordHash;
+use raftkv_config::{PasswordHash, Token};
 use raftkv_kv::acl::{DEFAULT, Proof};
 
 #[derive(Debug, Clone, PartialEq)]
@@ -31,16 +31,22 @@ pub(crate) enum Source {
     RemoteByProxy,
 }
 
-/// A user's name, and the hash of the password. Without one, the name is that in the connection's
-/// certificate.
-pub(crate) type Candidate = (Box<[u8]>, Option<PasswordHash>);
+/// What shows that a client knows a password.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Secret {
+    Password(PasswordHash),
+    Token(Token),
+}
+
+/// A user's name and a secret. Without a secret, the name is that in the connection's certificate.
+pub(crate) type Candidate = (Box<[u8]>, Option<Secret>);
 
 /// The credentials of a connection's last login.
 ///
 /// A login is checked on the node's local state, which may lack an acknowledged change of users. It
 /// is checked again after a read barrier. Until then, each read and write is checked against
 /// `proof`.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Credentials {
     /// In the order in which they are tried. An HTTP token can be read in two ways.
     pub(crate) candidates: Vec<Candidate>,

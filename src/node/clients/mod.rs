@@ -31,7 +31,7 @@ use bytes::Bytes;
 use large_output::LargeOutput;
 use large_pops::LargePops;
 pub(crate) use large_pops::large_pop_bytes;
-pub(crate) use login::{Candidate, Confirmation, Credentials, Login, Source};
+pub(crate) use login::{Candidate, Confirmation, Credentials, Login, Secret, Source};
 use outbox::{Outbox, Slot};
 use raftkv_base::limits;
 use raftkv_base::limits::scaled;

@@ -27,8 +27,11 @@ use super::client_list::client_line;
 use crate::assembly::backend::Backend;
 use crate::assembly::backend::readiness::NotReady;
 use crate::auth::LoggedDenial;
-use crate::clients::{Candidate, Client, Clients, Confirmation, Credentials, Login, Source};
+use crate::clients::{
+    Candidate, Client, Clients, Confirmation, Credentials, Login, Secret, Source,
+};
 use crate::effect::Effect;
+use crate::requests::HttpCredentials;
 
 /// The error of a node that has not applied the last change of users in its log.
 fn users_unknown(backend: &Backend) -> Reply {
@@ -143,22 +146,42 @@ fn verify(
     }
 }
 
+/// The hash of a candidate's password. A token reveals it only to a node that has the hash already.
+fn password_of(backend: &Backend, (name, secret): &Candidate) -> Option<PasswordHash> {
+    Some(match secret.as_ref()? {
+        Secret::Password(hash) => *hash,
+        Secret::Token(token) => {
+            let (user, files) = (backend.replica.outline().users().get(name), &backend.config.auth);
+            let stored = user.into_iter().flat_map(|user| user.passwords.iter().copied());
+            token.password(stored.chain(files.password).chain(files.recovery_password))
+        }
+    })
+}
+
 /// An HTTP token can be `user:password` or the default user's password, so there are several
 /// candidates. One that logs in as a named user wins. Otherwise the last one decides, so
 /// `user:wrong` is refused although the default user accepts any password.
 fn verify_any(backend: &Backend, id: ClientId, candidates: &[Candidate]) -> Option<Login> {
-    let mut logins = candidates.iter().map(|(name, password)| verify(backend, id, name, *password));
-    let named = logins.clone().flatten().find(|login| *login != Login::Anonymous);
-    named.or_else(|| logins.next_back()?)
+    let mut last = None;
+    for candidate in candidates {
+        last = verify(backend, id, &candidate.0, password_of(backend, candidate));
+        if matches!(last, Some(Login::User(_))) {
+            break;
+        }
+    }
+    last
 }
 
 /// Records the verdict on `candidates`. The recovery user does not depend on replicated state, and
 /// an anonymous client is checked with every command. Any other verdict needs to be confirmed.
 fn set_login(backend: &mut Backend, id: ClientId, login: Login, candidates: Vec<Candidate>) {
     let (users, file) = (backend.replica.outline().users(), backend.config.auth.password);
-    let proof = candidates.iter().find_map(|(name, password)| {
-        let user = users.get(name).filter(|user| login == Login::User(user.name.clone()))?;
-        password.filter(|it| user.accepts(*it, file)).map(|it| Proof::of(user, it, file))
+    let proof = candidates.iter().find_map(|candidate| {
+        let user =
+            users.get(&candidate.0).filter(|user| login == Login::User(user.name.clone()))?;
+        password_of(backend, candidate)
+            .filter(|it| user.accepts(*it, file))
+            .map(|it| Proof::of(user, it, file))
     });
     let Some(client) = backend.clients.find(id) else { return };
     client.login = login;
@@ -241,7 +264,7 @@ pub(super) fn log_in(
     let Some(login) = verify(backend, id, name, password) else {
         return Err(refuse_login(backend, now, id, name));
     };
-    set_login(backend, id, login, vec![(name.into(), password)]);
+    set_login(backend, id, login, vec![(name.into(), password.map(Secret::Password))]);
     Ok(())
 }
 
@@ -256,18 +279,28 @@ fn refuse_login(backend: &mut Backend, now: Instant, id: ClientId, name: &[u8]) 
     denied.unwrap_or_else(|| CommandError::WrongPassword.reply())
 }
 
-/// Every HTTP request is authenticated again, by `user:password`, the default user's password or
-/// the certificate. Credentials that were confirmed on this connection need no further barrier.
-pub(super) fn log_in_http(backend: &mut Backend, now: Instant, id: ClientId, token: Option<&[u8]>) {
-    let candidate = |name: &[u8], password| (name.into(), Some(PasswordHash::of(password)));
+/// Every HTTP request is authenticated again, by its credentials or the certificate. Credentials
+/// that were confirmed on this connection need no further barrier.
+pub(super) fn log_in_http(
+    backend: &mut Backend,
+    now: Instant,
+    id: ClientId,
+    credentials: Option<&HttpCredentials>,
+) {
+    let candidate =
+        |name: &[u8], password| (name.into(), Some(Secret::Password(PasswordHash::of(password))));
     let default = DEFAULT.as_bytes();
-    let certified = Vec::from_iter(certified(&backend.config, &backend.clients, id));
-    let candidates =
-        token.map_or(certified, |token| match token.iter().position(|byte| *byte == b':') {
-            Some(0) => vec![candidate(default, &token[1..])],
-            Some(at) => vec![candidate(default, token), candidate(&token[..at], &token[at + 1..])],
-            None => vec![candidate(default, token)],
-        });
+    let candidates = match credentials {
+        None => Vec::from_iter(certified(&backend.config, &backend.clients, id)),
+        Some(HttpCredentials::Token(token)) => {
+            vec![(token.name().into(), Some(Secret::Token(token.clone())))]
+        }
+        Some(HttpCredentials::Password(text)) => match text.iter().position(|byte| *byte == b':') {
+            Some(0) => vec![candidate(default, &text[1..])],
+            Some(at) => vec![candidate(default, text), candidate(&text[..at], &text[at + 1..])],
+            None => vec![candidate(default, text)],
+        },
+    };
     let login = match (verify_any(backend, id, &candidates), candidates.last()) {
         (Some(login), _) => login,
         (None, None) => Login::Anonymous,
@@ -402,12 +435,18 @@ fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
             && verify_any(backend, id, &it.candidates).is_none()
             && !is_on(Mutation::LoginIsNotConfirmed)
     });
-    let has_outdated_login = client.credentials.as_ref().is_some_and(|it| {
+    let is_outdated = |it: &Credentials| {
         it.is_certificate() && !backend.config.tls.certificate_login
             || it.proof == Some(Proof::NoPassword) && needs_password(&backend.config, client)
+    };
+    let has_outdated_login = client.credentials.as_deref().is_some_and(is_outdated);
+    // Each gRPC call has a login of its own, which may differ from the connection's last one.
+    let has_revoked_stream = backend.subscriptions.etcd.logins(id).any(|login| match login {
+        Some(it) => is_outdated(it) || verify_any(backend, id, &it.candidates).is_none(),
+        None => !admits_anonymous(backend, client),
     });
     match backend.replica.outline().users().get(client.user().as_bytes()) {
-        _ if has_outdated_login || has_removed_password => true,
+        _ if has_outdated_login || has_removed_password || has_revoked_stream => true,
         _ if client.user() == RECOVERY => backend.config.auth.recovery_password.is_none(),
         // An idle client stays connected, and gets NOAUTH for its next command. So does one whose
         // login was rejected, because each of its pending commands fails by itself.

@@ -48,7 +48,7 @@ impl Frontend {
             client.settings.read_mode =
                 context.read_mode.unwrap_or(default_read_mode(&backend.config));
             backend.telemetry.tracer.set_parent(*id, context.trace_parent);
-            access::log_in_http(backend, now, *id, context.credentials.as_deref());
+            access::log_in_http(backend, now, *id, context.credentials.as_ref());
         }
         batch.incomplete().iter().for_each(|id| backend.clients.note_part(*id));
         backend.clients.note_batch(now, batch);

@@ -63,9 +63,12 @@ impl Snapshots {
         let pinned = replica.raft().pinned_snapshot(now).filter(|_| !self.is_disk_tight());
         // While an older snapshot is pinned, another one would only add a file to the disk.
         let is_newest = pinned.is_none() || pinned == replica.raft().snapshot().map(|(id, _)| id);
-        // Once writes have resumed, they could fill the disk again within the retry delay.
-        let is_delayed =
-            now < self.retry_at && self.bytes_since_attempt < tight_threshold(config, replica);
+        // Once writes have resumed, they could fill the disk again within the retry delay. So could those
+        // that follow a deletion, after which a smaller snapshot may fit at once.
+        let has_shrunk = (replica.outline().used_bytes() as u64) < self.used_at_attempt / 8 * 7;
+        let is_delayed = now < self.retry_at
+            && self.bytes_since_attempt < tight_threshold(config, replica)
+            && !has_shrunk;
         if is_busy || !is_newest || is_delayed {
             return false;
         }

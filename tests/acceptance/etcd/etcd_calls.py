@@ -337,6 +337,9 @@ def parse(name, body):
 
 def parse_streamed(name, body, http_status):
     if "result" not in body:
+        if isinstance(body.get("error"), dict):
+            # APISIX's client crashes if this field is missing.
+            assert body["error"]["http_status"]
         raise json_error(body["error"] if isinstance(body.get("error"), dict) else body, http_status)
     return parse(name, body["result"])
 

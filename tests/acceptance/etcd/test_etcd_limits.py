@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -125,6 +126,20 @@ def test_a_lease_with_many_keys_ends_in_one_revision(server, connect, end):
     remaining = client.Range(**EVERYTHING)
     assert (remaining.count, remaining.header.revision) == (0, revision + 1)
     assert client.LeaseKeepAlive(ID=lease).TTL == 0 and client.LeaseTimeToLive(ID=lease).TTL == -1
+
+
+def test_long_lists_of_leases_are_read_in_pages(node, connect, connect_either):
+    writer, client, keys = connect(node), connect_either(node), numbered(5000)
+    ids = [number for number in range(-2500, 2500) if number]
+    for call in [writer.begin("LeaseGrant", ID=it, TTL=3600) for it in ids]:
+        call.result()
+    writer.put_all(keys, lease=1)
+    writer.put_all([b"other"], lease=2)
+    assert sorted(it.ID for it in client.LeaseLeases().leases) == ids
+    lease = client.LeaseTimeToLive(ID=1, keys=True)
+    assert (lease.keys, lease.ID, lease.grantedTTL) == (keys, 1, 3600)
+    statistics = node.call("INFO", "commandstats").decode()
+    assert all(int(re.search(rf"etcd\|{name}:calls=(\d+)", statistics)[1]) > 1 for name in ("leases", "ttl"))
 
 
 def test_one_stream_renews_many_leases(server, connect):

@@ -1,8 +1,10 @@
 """What the clients of a node see while it is cut off or hung, and afterwards."""
 
+from contextlib import suppress
+
 import pytest
 import requests
-from etcd_calls import EVERYTHING, NO_LEADER, EtcdError, refused
+from etcd_calls import EVERYTHING, NO_LEADER, EtcdError, Json, refused
 from etcd_servers import leader_of
 from faults import Network
 from grpc import StatusCode
@@ -42,7 +44,7 @@ def revisions_until(last, client, stream, start):
     return revisions
 
 
-def test_a_node_that_is_cut_off(relayed, connect):
+def test_a_node_that_is_cut_off(relayed, connect, cleanup):
     (leader, follower, node), network = relayed
     writer, patient, strict = connect(leader), connect(node), connect(node)
     strict.metadata["hasleader"] = "true"
@@ -51,6 +53,9 @@ def test_a_node_that_is_cut_off(relayed, connect):
     assert strict.get(b"k") == b"old"
     ending = [strict.watch(key=b"quiet"), strict.open("LeaseKeepAlive", ID=lease)]
     assert ending[1].read().TTL > 0
+    over_json = cleanup.enter_context(Json(node))
+    over_json.metadata = strict.metadata
+    ending.append(over_json.watch(key=b"quiet"))
     staying = patient.watch(**EVERYTHING)
 
     with network.cut(links(node, [leader, follower])):
@@ -134,3 +139,18 @@ def test_a_leader_that_wakes_up_revokes_no_renewed_lease(new_store, connect):
     leader.wait_healthy()
     wait_for("a renewal", renew)
     assert all(connect(node).keys(b"renewed") for node in cluster.nodes)
+
+
+def test_a_response_has_the_term_in_which_it_is_sent(store, connect_either):
+    """Patroni leaves a node whose response has an older term than an earlier one had."""
+    leader = leader_of(store.nodes)
+    client = connect_either(next(node for node in store.nodes if node is not leader))
+    term = client.Put(key=b"k").header.raft_term
+    with paused([leader]):
+        response = wait_for("a write", lambda: attempt(client.Put, key=b"k"))
+    assert response.header.raft_term > term
+
+
+def attempt(call, **fields):
+    with suppress(EtcdError):
+        return call(**fields)

@@ -1,5 +1,7 @@
 """Logins and permissions, on a cluster from `raftkvd init --secure`. Several cases are CVEs of etcd."""
 
+import base64
+import hashlib
 import itertools
 import os
 import subprocess
@@ -126,7 +128,6 @@ def test_a_token_works_on_every_node(secured, dial, admin):
         with refused(*WRONG_PASSWORD):
             dial().log_in(name, password)
     token = admin.metadata["token"]
-    assert secured.password not in token
     for node in secured.nodes:
         client = dial(node)
         client.metadata["token"] = token
@@ -140,6 +141,31 @@ def test_a_token_works_on_every_node(secured, dial, admin):
         client.metadata["token"] = damaged
         with refused(*BAD_TOKEN):
             client.Put(key=b"k")
+
+
+def test_a_token_neither_reveals_nor_replaces_the_password(secured, dial, admin):
+    token, password = admin.metadata["token"], secured.password.encode()
+    content = base64.urlsafe_b64decode(token + "==")
+    digest = hashlib.sha256(password)
+    assert not any(secret in content for secret in (password, digest.digest(), digest.hexdigest().encode()))
+    node = secured.nodes[1]
+    for secret in (token, content, content.removeprefix(b"default")):
+        with node.connect_anonymously() as client:
+            assert client.pipeline(("AUTH", "default", secret))[0].code == "WRONGPASS"
+    headers = {"Authorization": f"Bearer {token}"}
+    assert requests.get(f"{node.url}/kv/k", headers=headers, verify=secured.ca, timeout=TIMEOUT_S).status_code == 401
+
+
+@pytest.mark.parametrize("name", ["plain", "system:apiserver"])
+def test_a_token_lasts_as_long_as_its_own_password(secured, dial, name):
+    first, second = "first:password", "sécond" * 30
+    secured.acl("SETUSER", name, "reset", "on", "+etcd", "~*", f">{first}", f">{second}")
+    old, new = (dial(node).log_in(name, it) for node, it in zip(secured.nodes[1:], (first, second), strict=True))
+    old.Put(key=b"k")
+    secured.acl("SETUSER", name, f"<{first}")
+    new.Put(key=b"k")
+    with refused(*BAD_TOKEN):
+        old.Put(key=b"k")
 
 
 def test_other_users_need_the_grant(secured, dial, admin):
@@ -276,6 +302,17 @@ def test_revoking_access_ends_a_watch(secured, dial, admin, change, error):
         later.get(b"app/after")
 
 
+def test_a_watch_ends_with_its_own_login(secured, connect, admin):
+    name, other = secured.add_user("+etcd", "~app/*"), secured.add_user("+etcd", "~*")
+    client = connect(secured.nodes[1], ca=secured.ca).log_in(name, PASSWORD)
+    stream = client.watch(**prefix(b"app/"))
+    # The connection's last login stays valid.
+    client.log_in(other, PASSWORD).get(b"k")
+    secured.acl("SETUSER", name, "resetpass", ">another")
+    admin.Put(key=b"app/after")
+    assert end_of(stream)
+
+
 def test_a_certificate_logs_in(secured, dial, admin):
     files = {"certificate": secured.root / "billing.pem"}
     secured.acl("DELUSER", "billing")
@@ -296,7 +333,8 @@ def test_etcdctl_over_tls(secured):
     etcdctl(secured.nodes, ca, *certificate, "put", "billing/k", "1")
     login = f"--user=default:{secured.password}"
     assert etcdctl(secured.nodes, ca, login, "get", "billing/k") == "billing/k\n1\n"
-    etcdctl(secured.nodes, ca, *certificate, "endpoint", "health")
+    for question in ("health", "status"):
+        etcdctl(secured.nodes, ca, *certificate, "endpoint", question, "--cluster")
     assert ANONYMOUS[1] in etcdctl(secured.nodes, ca, "get", "billing/k", fails=True)
 
 
@@ -334,6 +372,9 @@ def test_web_pages_cannot_use_the_json_routes(node, connect):
     ):
         with post(path, **{name: value}) as response:
             assert response.status_code == 403, (path, name)
+            error = response.json()
+            assert error["code"] == StatusCode.PERMISSION_DENIED.value[0] and error["error"] == error["message"]
+            assert ("http.allowed_hosts" if name == "Host" else "cross-site") in error["message"]
     assert connect(node).revision() == 1
     with post("kv/put", Origin=node.url) as response:
         assert response.ok

@@ -3,7 +3,6 @@
 import signal
 import subprocess
 import sys
-from types import SimpleNamespace
 
 import pytest
 import requests
@@ -52,12 +51,6 @@ def launch(cleanup, tmp_path):
     return start
 
 
-def without_scheme(nodes):
-    """In its calls to one member, etcdctl 3.4 sends the endpoint as `:authority`. With a scheme, that
-    is invalid HTTP/2, which raftkv refuses."""
-    return [SimpleNamespace(url=node.http_address) for node in nodes]
-
-
 def test_keys_and_transactions(trio):
     assert etcdctl(trio, "put", "app/a", "1") == "OK\n"
     revision = etcdctl_json(trio, "put", "app/b", "2")["header"]["revision"]
@@ -96,8 +89,8 @@ def test_members_and_their_health(trio):
     # A member without a name is shown as one that has not started.
     assert all(member["name"] for member in members)
 
-    answers = etcdctl_json(without_scheme(trio), "endpoint", "status")
-    statuses = {f"http://{it['Endpoint']}": it["Status"] for it in answers}
+    answers = etcdctl_json(trio[:1], "endpoint", "status", "--cluster")
+    statuses = {it["Endpoint"]: it["Status"] for it in answers}
     assert {url: it["header"]["member_id"] for url, it in statuses.items()} == ids
     assert {it["leader"] for it in statuses.values()} == {ids[leader_of(trio).url]}
     assert len({it["header"]["cluster_id"] for it in statuses.values()}) == 1
@@ -109,7 +102,21 @@ def test_members_and_their_health(trio):
 
     etcdctl(trio[:1], "endpoint", "health", "--cluster")
     assert etcdctl(trio, "alarm", "list") == etcdctl(trio, "alarm", "disarm") == ""
-    assert etcdctl(without_scheme(trio), "defrag").count("Finished defragmenting") == 3
+    assert etcdctl(trio, "defrag").count("Finished defragmenting") == 3
+
+
+@pytest.mark.parametrize(
+    "authority",
+    ["http://10.0.0.1:2379", "#initially=[10.0.0.1:2379;10.0.0.2:2379]", "/run/etcd.sock", "a b" * 100],
+    ids=["client-3.4", "client-3.5.0", "socket", "long"],
+)
+def test_the_authority_of_a_call_is_ignored(trio, connect, authority):
+    client = connect(trio[0], options={"grpc.default_authority": authority})
+    # The other headers push the authority out of the client's compression table several times.
+    for number in range(100):
+        client.metadata["user-note"] = f"{number:0200}"
+        client.Put(key=b"authority", value=b"%d" % number)
+        assert client.get(b"authority") == b"%d" % number
 
 
 def test_other_calls_name_our_own_command(trio, connect, tmp_path):
@@ -122,7 +129,7 @@ def test_other_calls_name_our_own_command(trio, connect, tmp_path):
         (["member", "remove", trio[1].id], "RAFT REMOVE"),
         (["endpoint", "hashkv"], "RAFT COMPARE"),
     ):
-        assert own in etcdctl(without_scheme([node]), *arguments, fails=True), arguments
+        assert own in etcdctl([node], *arguments, fails=True), arguments
     assert not (tmp_path / "snapshot.db").exists() and node.voters() == {1, 2, 3}
     for name in ("MoveLeader", "MemberPromote", "MemberUpdate", "AuthEnable", "UserList", "Downgrade"):
         with pytest.raises(EtcdError) as caught:

@@ -6,6 +6,7 @@ import subprocess
 import pytest
 from harness import BIN, TIMEOUT_S, wait_for, wait_for_log
 from security import CA, CLIENT, install, issue, key_of, trusting
+from verdicts import with_patience
 
 
 @pytest.fixture
@@ -91,7 +92,7 @@ def test_password_from_a_pipe_is_kept_for_later_connections(node, tmp_path):
     node.call("ACL", "SETUSER", "app", "on", ">app-password", "~*", "+@all")
     login = ["--user", "app", "--password-file", "/dev/stdin"]
     done = subprocess.run(
-        [BIN / "rkv-cli", "-c", node.address, *login, "status"],
+        [BIN / "rkv-cli", "-c", node.address, *login, *with_patience(["status"])],
         input=b"app-password\n",
         capture_output=True,
         timeout=TIMEOUT_S,

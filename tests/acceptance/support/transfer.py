@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 
 from harness import BIN, HOST, KIB, TIMEOUT_S, ReplyError, wait_for
 from keyspace import pairs, run
+from verdicts import with_patience
 
 READ = {
     "string": ["GET"],
@@ -41,7 +42,7 @@ def text_of(result):
 
 def cli(node, *arguments, **options):
     """The stdout and stderr of rkv-cli."""
-    return text_of(execute("rkv-cli", "-c", node.address, *arguments, **options))
+    return text_of(execute("rkv-cli", "-c", node.address, *with_patience(arguments), **options))
 
 
 def slowly(probe):

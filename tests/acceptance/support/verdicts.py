@@ -13,11 +13,14 @@ EXIT_CODES = {"healthy": 0, "unknown": 1, "degraded": 3, "unavailable": 4}
 TIMING_NOTES = {"slow_disk", "slow_link", "loop_busy"}
 
 
+def with_patience(arguments):
+    """`status` and `diagnose` give a node 2 s to answer, which a busy machine can exceed."""
+    is_hasty = not STOPWATCH and {"status", "diagnose"} & set(arguments) and "--timeout" not in arguments
+    return ("--timeout", "5", *arguments) if is_hasty else arguments
+
+
 def cli(*arguments):
-    # These commands give a node 2 s to answer, which a busy machine can exceed.
-    if not STOPWATCH and {"status", "diagnose"} & set(arguments) and "--timeout" not in arguments:
-        arguments = ("--timeout", 5, *arguments)
-    command = [BIN / "rkv-cli", *map(str, arguments)]
+    command = [BIN / "rkv-cli", *map(str, with_patience(arguments))]
     return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
 

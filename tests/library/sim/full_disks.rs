@@ -199,3 +199,28 @@ fn crash_before_the_snapshot_is_durable_loses_no_write() {
         run.check_recovery();
     }
 }
+
+/// Otherwise new writes could take the space that the smaller snapshot needs.
+#[test]
+fn snapshot_that_did_not_fit_is_retried_as_soon_as_the_data_has_shrunk() {
+    let most_keys = Vec::from_iter((5..KEYS).map(|key| format!("config:{key}"))).join(" ");
+    for remedy in ["FLUSHALL".to_owned(), format!("DEL {most_keys}")] {
+        // The remedy arrives during the failing snapshot, or after it.
+        for delay_ms in [0, 1, 1000] {
+            let mut cluster = Cluster::new(1, 1);
+            cluster.converge(Duration::from_secs(10));
+            let leader = cluster.leader().unwrap();
+            let mut run = Run { cluster, leader, follower: leader, rounds: 0 };
+            run.overwrite(1);
+            let snapshot = |it: &Cluster| it.node(leader).unwrap().raft().snapshot();
+            let before = snapshot(&run.cluster);
+            run.cluster.strike(Kind::Full, leader.0, 200, 0);
+            run.cluster.call(leader, "RAFT SNAPSHOT");
+            run.cluster.run_for(Duration::from_millis(delay_ms));
+            assert_eq!(snapshot(&run.cluster), before);
+            assert!(!matches!(run.cluster.call(leader, &remedy), Value::Error(_)));
+            run.cluster
+                .run_until(Duration::from_secs(2), "a snapshot", |it| snapshot(it) != before);
+        }
+    }
+}

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use raftkv_base::limits;
 use raftkv_etcd::messages::ResponseHeader;
-use raftkv_etcd::{Call, Code, Command, Format, Method, Status};
-use raftkv_node::HttpContext;
+use raftkv_etcd::{Call, Code, Command, Format, Method, Status, token_of};
+use raftkv_node::{HttpContext, HttpCredentials};
 use raftkv_proto::http::Request;
 use raftkv_proto::reply::Reply;
 use serde::de::IgnoredAny;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::super::response::{Framing, JSON, Response, write_common_head};
+use super::super::response::{Framing, JSON, Response, status_line, write_common_head};
 use super::super::{guard, routes, watch};
 use super::{context_of, decode_pushes, identity, outcome_of, submit};
 use crate::conversation::Inbox;
@@ -23,8 +23,8 @@ pub(in crate::http) struct Gateway {
     call: Call,
     is_streaming: bool,
     has_sent_head: bool,
-    credentials: Option<Vec<u8>>,
-    identity: ResponseHeader,
+    credentials: Option<HttpCredentials>,
+    pub(in crate::http) identity: ResponseHeader,
     /// The command that waits to be passed to the node.
     command: Option<Command>,
 }
@@ -36,9 +36,17 @@ pub(in crate::http) enum Ending {
     Streamed,
 }
 
+fn error_body(code: Code, message: &str) -> Value {
+    json!({"error": message, "code": code as u8, "message": message})
+}
+
 fn failure(Status { code, message }: &Status) -> Response {
-    let body = json!({"error": message, "code": *code as u8, "message": message});
-    Response::json(&body).with_status(code.http_status())
+    Response::json(&error_body(*code, message)).with_status(code.http_status())
+}
+
+/// Gives the refusal of a check that all routes share the form that etcd's clients can read.
+fn as_failure(code: Code, refusal: Response) -> Response {
+    refusal.reshaped(|message| error_body(code, &format!("raftkv: {message}")))
 }
 
 fn method_of(request: &Request) -> Option<Result<&'static Method, Status>> {
@@ -46,10 +54,12 @@ fn method_of(request: &Request) -> Option<Result<&'static Method, Status>> {
 }
 
 /// Besides a token from `Authenticate`, it accepts the Basic credentials of the other routes.
-fn credentials(request: &Request) -> Result<Option<Vec<u8>>, Response> {
+fn credentials(request: &Request) -> Result<Option<HttpCredentials>, Response> {
     match request.header("authorization").filter(|header| !header.is_empty()) {
-        Some(header) if header.starts_with(b"Basic ") => Ok(guard::context(request)?.credentials),
-        token => Ok(token.map(Command::credentials_of)),
+        Some(header) if header.starts_with(b"Basic ") => Ok(guard::context(request)
+            .map_err(|it| as_failure(Code::Unauthenticated, it))?
+            .credentials),
+        token => Ok(token.map(token_of).map(HttpCredentials::Token)),
     }
 }
 
@@ -75,10 +85,11 @@ impl Gateway {
         inbox: &Inbox<'_>,
     ) -> Option<Result<Box<Gateway>, Response>> {
         method_of(request).map(|method| {
-            guard::check_host(request, inbox.policy)?;
-            guard::check_site(request, inbox.policy, false)?;
+            guard::check_host(request, inbox.policy)
+                .and_then(|()| guard::check_site(request, inbox.policy, false))
+                .map_err(|it| as_failure(Code::PermissionDenied, it))?;
             let method = method.map_err(|status| failure(&status))?;
-            routes::allow(request, "POST")?;
+            routes::allow(request, "POST").map_err(|it| as_failure(Code::Unimplemented, it))?;
             if request.body.len() > BODY_BYTES {
                 return Err(failure(&Status::TOO_LARGE));
             }
@@ -167,7 +178,11 @@ impl Gateway {
             outcome => {
                 if let Err(Status { code, message }) = outcome {
                     let (number, http_code) = (code as u8, code.http_status());
-                    let error = json!({"grpc_code": number, "code": number, "http_code": http_code, "message": message});
+                    let (_, reason) = status_line(http_code).split_once(' ').unwrap_or_default();
+                    let error = json!({
+                        "grpc_code": number, "code": number, "message": message,
+                        "http_code": http_code, "http_status": reason,
+                    });
                     self.write(framing, format!("{}\n", json!({"error": error})).into_bytes(), out);
                 }
                 self.write(framing, Vec::new(), out);

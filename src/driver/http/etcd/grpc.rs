@@ -23,11 +23,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 use raftkv_base::limits;
 use raftkv_etcd::messages::ResponseHeader;
-use raftkv_etcd::{Call, Code, Command, Format, Method, Status};
-use raftkv_node::HttpContext;
+use raftkv_etcd::{Call, Code, Command, Format, Method, Status, token_of};
+use raftkv_node::{HttpContext, HttpCredentials};
 use raftkv_proto::reply::Reply;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::filter::Filter;
 use super::{UNCHECKED_BYTES, context_of, decode_pushes, identity, outcome_of, submit};
 use crate::conversation::Inbox;
 
@@ -142,7 +143,7 @@ impl Sender {
 #[derive(Debug)]
 struct Stream {
     call: Call,
-    credentials: Option<Vec<u8>>,
+    credentials: Option<HttpCredentials>,
     waker: Waker,
     /// `None` after the client's last message.
     receiver: Option<RecvStream>,
@@ -205,19 +206,23 @@ impl Stream {
 
     /// Sends as much as the client's window allows, and the status after the last response.
     fn send(&mut self, context: &mut Context<'_>) -> Result<(), h2::Error> {
+        // Short responses are copied, so that they share a frame with their prefixes and each other.
+        let mut copied = BytesMut::new();
         while let Some(chunks) = self.call.take_response() {
             let length: usize = chunks.iter().map(Bytes::len).sum();
-            // A short response goes into one frame with its prefix.
-            let copied = if length <= UNCHECKED_BYTES { chunks.len() } else { 0 };
-            let mut first =
-                BytesMut::with_capacity(PREFIX_BYTES + if copied > 0 { length } else { 0 });
-            first.put_u8(0);
-            first.put_u32(u32::try_from(length).or(Err(Reason::INTERNAL_ERROR))?);
-            chunks[..copied].iter().for_each(|chunk| first.put_slice(chunk));
-            self.output.push_back(first.freeze());
-            self.output.extend(chunks.into_iter().skip(copied).filter(|chunk| !chunk.is_empty()));
+            let is_short = length <= UNCHECKED_BYTES;
+            copied.reserve(PREFIX_BYTES + if is_short { length } else { 0 });
+            copied.put_u8(0);
+            copied.put_u32(u32::try_from(length).or(Err(Reason::INTERNAL_ERROR))?);
+            if is_short {
+                chunks.iter().for_each(|chunk| copied.put_slice(chunk));
+            } else {
+                self.output.push_back(std::mem::take(&mut copied).freeze());
+                self.output.extend(chunks.into_iter().filter(|chunk| !chunk.is_empty()));
+            }
             self.output_bytes += PREFIX_BYTES + length;
         }
+        self.output.extend((!copied.is_empty()).then(|| copied.freeze()));
         if let Sender::Unanswered(sender) = &mut self.sender
             && self.output_bytes > 0
         {
@@ -290,6 +295,7 @@ impl Stream {
 /// The state of one connection.
 #[derive(Debug)]
 pub(in crate::http) struct Connection {
+    filter: Filter,
     pipe: Pipe,
     transport: Transport,
     streams: BTreeMap<u64, Box<Stream>>,
@@ -299,7 +305,7 @@ pub(in crate::http) struct Connection {
     waiting: VecDeque<(u64, Command, HttpContext)>,
     awaited: VecDeque<u64>,
     context: HttpContext,
-    identity: ResponseHeader,
+    pub(in crate::http) identity: ResponseHeader,
     is_logged_in: bool,
     is_draining: bool,
     held_bytes: usize,
@@ -321,6 +327,7 @@ impl Connection {
             .max_local_error_reset_streams(None)
             .handshake(pipe.clone());
         Connection {
+            filter: Filter::new(),
             pipe,
             transport: Transport::Starting(handshake),
             streams: BTreeMap::new(),
@@ -367,7 +374,7 @@ impl Connection {
             connection.graceful_shutdown();
         }
         if !matches!(self.transport, Transport::Closed) {
-            self.pipe.0.borrow_mut().0.extend_from_slice(bytes);
+            self.filter.pass(bytes, &mut self.pipe.0.borrow_mut().0);
         }
         self.drive(out);
         let mut count = 0;
@@ -394,9 +401,12 @@ impl Connection {
     }
 
     pub(in crate::http) fn push(&mut self, messages: &[u8], out: &mut Vec<u8>) {
-        for (number, push, message) in decode_pushes(messages) {
+        let mut pushes = decode_pushes(messages).peekable();
+        while let Some((number, push, message)) = pushes.next() {
             self.streams.entry(number).and_modify(|stream| stream.call.push(push, message));
-            self.advance(number);
+            if pushes.peek().is_none_or(|(next, ..)| *next != number) {
+                self.advance(number);
+            }
         }
         self.drive(out);
     }
@@ -445,6 +455,7 @@ impl Connection {
             woken.into_iter().for_each(|number| self.advance(number));
         }
         let output = &mut self.pipe.0.borrow_mut().1;
+        self.filter.answer_probe(output);
         out.append(output);
         output.shrink_to(UNCHECKED_BYTES);
     }
@@ -460,7 +471,7 @@ impl Connection {
         }
         let token =
             header("token").or_else(|| header(AUTHORIZATION.as_str())).filter(|it| !it.is_empty());
-        let credentials = token.map(Command::credentials_of);
+        let credentials = token.map(token_of).map(HttpCredentials::Token);
         let method = match Method::of_grpc_path(head.uri.path()) {
             Ok(method) => method,
             Err(status) => return drop(Sender::Unanswered(sender).finish(&Err(status))),

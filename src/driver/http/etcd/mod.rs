@@ -3,6 +3,7 @@
 //! Both run the calls of `raftkv-etcd`. For the node, a connection is one client that sends `ETCD`
 //! commands and receives pushes.
 
+mod filter;
 mod gateway;
 mod grpc;
 
@@ -12,7 +13,7 @@ pub(super) use grpc::Connection;
 use raftkv_commands::server::connection::ReadMode;
 use raftkv_etcd::messages::ResponseHeader;
 use raftkv_etcd::{Command, Push};
-use raftkv_node::HttpContext;
+use raftkv_node::{HttpContext, HttpCredentials};
 use raftkv_proto::args::push_arg;
 use raftkv_proto::reply::Reply;
 use raftkv_proto::reply_decoder::{ReplyDecoder, Value};
@@ -29,10 +30,14 @@ fn identity(inbox: &Inbox<'_>) -> ResponseHeader {
 }
 
 /// The settings with which a command of a call with these credentials runs.
-fn context_of(command: &Command, credentials: Option<&Vec<u8>>) -> HttpContext {
+fn context_of(command: &Command, credentials: Option<&HttpCredentials>) -> HttpContext {
     HttpContext {
         read_mode: command.is_stale.then_some(ReadMode::Stale),
-        credentials: command.credentials.as_ref().or(credentials).cloned(),
+        credentials: command
+            .token
+            .clone()
+            .map(HttpCredentials::Token)
+            .or_else(|| credentials.cloned()),
         ..HttpContext::default()
     }
 }

@@ -1,7 +1,9 @@
 //! The commands on etcd's leases.
 
+use byteorder::{BigEndian, ByteOrder as _};
 use bytes::Bytes;
 use raftkv_base::limits;
+use raftkv_base::limits::scaled;
 use raftkv_etcd::Status;
 use raftkv_etcd::messages::*;
 
@@ -9,6 +11,7 @@ use super::permissions::{check, covers_lease};
 use super::{end_leases, request, require, respond};
 use crate::dispatch::prelude::*;
 use crate::state::etcd::{Head, Lease};
+use crate::state::store::Store;
 
 fn response(head: &Head, id: i64, ttl: i64) -> LeaseResponse {
     LeaseResponse { header: ResponseHeader::at(head.revision), id, ttl, ..LeaseResponse::default() }
@@ -57,24 +60,37 @@ pub(super) fn keep_alive(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     respond(&response(&head, id, ttl_s))
 }
 
+/// The first items of a list, for one page's work, and the item after them if there is one.
+fn page_of<'a>(store: &Store, items: impl Iterator<Item = &'a [u8]>) -> (Vec<&'a [u8]>, Bytes) {
+    let (until, mut page) = (store.work().until(scaled(limits::ETCD_PAGE_WORK) as u64), Vec::new());
+    for item in items {
+        if !page.is_empty() && store.work().is_over(until) {
+            return (page, Bytes::copy_from_slice(item));
+        }
+        store.work().touch(item.len());
+        page.push(item);
+    }
+    (page, Bytes::new())
+}
+
 /// A lease that has ended gets a TTL of -1.
 pub(super) fn time_to_live(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
-    let (LeaseRequest { id, keys: with_keys }, store) = (request(args)?, call.store());
+    let (LeaseQuery { id, keys: with_keys, start }, store) = (request(args)?, call.store());
     check(call, |rules| !with_keys || covers_lease(rules, store, id, Access::Read))?;
     let head = store.etcd_head();
     let Some(lease) = store.etcd_lease(&head, id) else { return respond(&response(&head, id, -1)) };
-    let keys = store.etcd_lease_keys(id, b"").take_while(|_| with_keys);
-    let keys =
-        keys.inspect(|key| store.work().touch(key.len())).map(Bytes::copy_from_slice).collect();
+    let (keys, next) = page_of(store, store.etcd_lease_keys(id, &start).take_while(|_| with_keys));
+    let keys = keys.into_iter().map(Bytes::copy_from_slice).collect();
     let ttl = (lease.left_ms(&head, call.now()) / 1000).clamp(0, lease.ttl_s);
-    respond(&LeaseResponse { granted_ttl: lease.ttl_s, keys, ..response(&head, id, ttl) })
+    respond(&LeaseResponse { granted_ttl: lease.ttl_s, keys, next, ..response(&head, id, ttl) })
 }
 
-pub(super) fn list(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
+pub(super) fn list(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let (LeaseQuery { start, .. }, store) = (request(args)?, call.store());
     check(call, |_| true)?;
-    let head = call.store().etcd_head();
-    let leases: Vec<_> =
-        call.store().etcd_lease_ids(&head).map(|id| LeaseRequest { id, keys: false }).collect();
-    call.store().work().add(leases.len() * limits::PASSED_WORK);
-    respond(&LeaseLeasesResponse { header: ResponseHeader::at(head.revision), leases })
+    let (head, (ids, next)) = (store.etcd_head(), page_of(store, store.etcd_lease_ids(&start)));
+    let ids = ids.into_iter().map(BigEndian::read_i64);
+    let ids = ids.filter(|id| store.etcd_lease(&head, *id).is_some());
+    let leases = ids.map(|id| LeaseRequest { id, keys: false }).collect();
+    respond(&LeaseLeasesResponse { header: ResponseHeader::at(head.revision), leases, next })
 }

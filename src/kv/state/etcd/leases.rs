@@ -61,10 +61,12 @@ impl Store {
         self.internals(ETCD_DEADLINES, b"").map(|record| split(record.key))
     }
 
-    /// The IDs of the leases that have not expired, soonest deadline first.
-    pub(crate) fn etcd_lease_ids(&self, head: &Head) -> impl Iterator<Item = i64> {
-        let now = self.clock().0.cast_signed() - head.credit_ms;
-        self.etcd_deadlines().skip_while(move |(deadline, _)| *deadline <= now).map(|(_, id)| id)
+    /// The stored IDs of the leases from `start` on, including those that have expired.
+    pub(crate) fn etcd_lease_ids<'a>(
+        &'a self,
+        start: &[u8],
+    ) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        self.internals(ETCD_LEASES, start).map(|record| record.key)
     }
 
     /// The keys of a lease from `start` on.

@@ -20,10 +20,10 @@ pub(crate) const HANDLERS: Handlers = &[
 fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let StreamRequest { stream, request, .. } = request(args)?;
     call.backend.check_following()?;
-    let user = call.client().user().to_owned();
+    let client = call.backend.clients.get(call.id).expect("its command is running");
     let (store, watches) =
         (visible_store(&call.backend.replica)?, &mut call.backend.subscriptions.etcd);
-    watches.request(store, (call.id, stream), &user, request.unwrap_or_default())?;
+    watches.request(store, (call.id, stream), client, request.unwrap_or_default())?;
     respond(&())
 }
 

@@ -6,10 +6,13 @@
 //!
 //! A stream sends one thing at a time: it finishes a revision before any other response.
 
+mod cursor;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cursor::{Cursor, Reader};
 use raftkv_base::limits;
 use raftkv_base::limits::scaled;
 use raftkv_base::testing::bugs::{Mutation, is_on};
@@ -20,12 +23,12 @@ use raftkv_etcd::{KeyRange, Message, Push, Status};
 use raftkv_kv::commands::etcd::fail;
 use raftkv_kv::commands::etcd::permissions::covers;
 use raftkv_kv::engine::work::Until;
-use raftkv_kv::state::etcd::{Head, Position, Version};
+use raftkv_kv::state::etcd::{Head, Position};
 use raftkv_kv::state::store::Store;
 use raftkv_kv::state::user::Users;
 use raftkv_proto::reply::{Protocol, Reply};
 
-use crate::clients::Clients;
+use crate::clients::{Client, Clients, Credentials};
 use crate::effect::Effect;
 
 /// The ID in a response that concerns no watcher, or all.
@@ -38,12 +41,8 @@ type WatcherId = (StreamId, i64);
 
 #[derive(Debug)]
 struct Watcher {
-    range: KeyRange,
     request: WatchCreateRequest,
-    /// It has been sent all its events before this change.
-    next: Position,
-    /// The compacted revision at its start. A later compaction ends it only by freeing what it needs.
-    compacted: i64,
+    cursor: Cursor,
     /// Whether it has had no response since the last periodic progress was due.
     is_quiet: bool,
 }
@@ -51,6 +50,8 @@ struct Watcher {
 #[derive(Debug, Default)]
 struct Stream {
     user: Arc<str>,
+    /// The login that has opened it. `None` for an anonymous client.
+    credentials: Option<Box<Credentials>>,
     watchers: BTreeMap<i64, Watcher>,
     /// The watchers that may have events, longest waiting first. All others are in the index.
     behind: VecDeque<i64>,
@@ -128,27 +129,36 @@ pub(crate) struct Delivery<'a> {
     pub(crate) effects: &'a mut Vec<Effect>,
 }
 
-impl Delivery<'_> {
-    fn send(&mut self, id: StreamId, push: Push, mut response: WatchResponse) {
+/// The responses for one stream, which the client gets in one push.
+#[derive(Default)]
+struct Output {
+    identity: ResponseHeader,
+    bytes: Vec<u8>,
+}
+
+impl Output {
+    /// `events` are the encoded events of the response.
+    fn add(&mut self, id: StreamId, push: Push, mut response: WatchResponse, events: &[u8]) {
         if let Some(header) = &mut response.header {
             *header = ResponseHeader { revision: header.revision, ..self.identity };
         }
-        send(self.clients, id, push, response.encode_to_vec(), self.effects);
+        let mut message = Vec::with_capacity(response.encoded_len() + events.len());
+        response.encode(&mut message).expect("a vector grows");
+        message.extend_from_slice(events);
+        let numbers = [id.1.cast_signed(), push as i64].map(Reply::Integer);
+        let parts = numbers.into_iter().chain([Reply::Bulk(message.into())]);
+        Reply::Array(parts.collect()).encode(Protocol::Resp2, &mut self.bytes);
     }
-}
 
-fn send(
-    clients: &mut Clients,
-    id: StreamId,
-    push: Push,
-    message: Vec<u8>,
-    effects: &mut Vec<Effect>,
-) {
-    let mut bytes = Vec::with_capacity(message.len() + 48);
-    let numbers = [id.1.cast_signed(), push as i64].map(Reply::Integer);
-    let parts = numbers.into_iter().chain([Reply::Bulk(message.into())]);
-    Reply::Array(parts.collect()).encode(Protocol::Resp2, &mut bytes);
-    clients.push(id.0, bytes.into(), effects);
+    fn add_notice(&mut self, id: StreamId, notice: WatchResponse) {
+        self.add(id, Push::Response, notice, &[]);
+    }
+
+    fn send(&mut self, client: ClientId, clients: &mut Clients, effects: &mut Vec<Effect>) {
+        if !self.bytes.is_empty() {
+            clients.push(client, std::mem::take(&mut self.bytes).into(), effects);
+        }
+    }
 }
 
 fn notice(watch_id: i64, revision: i64) -> WatchResponse {
@@ -165,49 +175,6 @@ impl Watcher {
     fn bytes(&self) -> usize {
         limits::WATCH_BYTES + self.request.encoded_len()
     }
-
-    fn event(&self, store: &Store, head: &Head, revision: i64, key: &[u8]) -> Option<Event> {
-        let version = store.etcd_version(key, revision).expect("a change has its version");
-        let (kind, filter) = match version.exists() {
-            true => (event_kind::PUT, filter::NOPUT),
-            false => (event_kind::DELETE, filter::NODELETE),
-        };
-        if self.request.filters.contains(&filter) {
-            return None;
-        }
-        let has_previous =
-            self.request.prev_kv && revision > self.compacted.max(head.swept_through);
-        let previous = has_previous.then(|| store.etcd_version(key, revision - 1)).flatten();
-        let prev_kv = previous.filter(Version::exists).map(Version::to_message);
-        Some(Event { kind, kv: Some(version.to_message()), prev_kv })
-    }
-
-    /// Takes its next events. It stops within a revision only for a long one.
-    fn read(&mut self, store: &Store, head: &Head, until: Until) -> Vec<Event> {
-        let (mut events, mut bytes, from) = (Vec::new(), 0, self.next);
-        let long_until = store.work().until(limits::TURN_WORK);
-        self.next = from.max(Position::start_of(head.revision + 1));
-        for (at, key) in store.etcd_changes(from).take_while(|(at, _)| at.revision <= head.revision)
-        {
-            let most = scaled(limits::ETCD_EVENT_BYTES);
-            let stops = match at.number {
-                0 => from.number > 0 || bytes >= most || store.work().is_over(until),
-                _ => bytes >= 4 * most || store.work().is_over(long_until),
-            };
-            if stops && at > from {
-                self.next = at;
-                break;
-            }
-            if self.range.contains(key)
-                && let Some(event) = self.event(store, head, at.revision, key)
-            {
-                bytes += event.encoded_len();
-                events.push(event);
-            }
-        }
-        store.work().add(bytes);
-        events
-    }
 }
 
 impl EtcdWatches {
@@ -217,6 +184,11 @@ impl EtcdWatches {
 
     pub(crate) fn has(&self, client: ClientId) -> bool {
         !self.is_empty() && self.of_client(client).next().is_some()
+    }
+
+    /// The credentials of each of a client's streams.
+    pub(crate) fn logins(&self, client: ClientId) -> impl Iterator<Item = Option<&Credentials>> {
+        self.of_client(client).map(|id| self.streams[&id].credentials.as_deref())
     }
 
     #[inline]
@@ -254,7 +226,7 @@ impl EtcdWatches {
         &mut self,
         store: &Store,
         id: StreamId,
-        user: &str,
+        client: &Client,
         request: WatchRequest,
     ) -> Outcome<()> {
         let Head { revision, compacted, .. } = store.etcd_head();
@@ -268,7 +240,8 @@ impl EtcdWatches {
         }
         let stream = self.streams.entry(id).or_insert_with(|| {
             self.bytes += limits::WATCH_BYTES;
-            Stream { user: user.into(), ..Stream::default() }
+            let (user, credentials) = (client.user().into(), client.credentials.clone());
+            Stream { user, credentials, ..Stream::default() }
         });
         if let Some(create) = request.create_request {
             let created = self.create(store, id, create, (revision, compacted));
@@ -323,7 +296,8 @@ impl EtcdWatches {
         }
         let (watch_id, start) = (request.watch_id, request.start_revision);
         let next = Position::start_of(if start == 0 { revision + 1 } else { start.max(0) });
-        let watcher = Watcher { range, request, next, compacted, is_quiet: true };
+        let cursor = Cursor::new(range, &request, next, compacted);
+        let watcher = Watcher { request, cursor, is_quiet: true };
         self.bytes += watcher.bytes();
         stream.watchers.insert(watch_id, watcher);
         stream.behind.push_back(watch_id);
@@ -338,7 +312,7 @@ impl EtcdWatches {
         let keeps_first = stream.is_mid_revision;
         let mut places = 0..;
         stream.behind.retain(|other| places.next() == Some(0) && keeps_first || *other != id.1);
-        self.index.remove(&watcher.range, id);
+        self.index.remove(&watcher.cursor.range, id);
         self.bytes -= watcher.bytes();
         self.notify(id.0, WatchResponse { canceled: true, ..last });
     }
@@ -352,7 +326,7 @@ impl EtcdWatches {
         let Some(stream) = self.streams.remove(&id) else { return };
         self.bytes -= (1 + stream.notices.len()) * limits::WATCH_BYTES;
         for (watch_id, watcher) in stream.watchers {
-            self.index.remove(&watcher.range, (id, watch_id));
+            self.index.remove(&watcher.cursor.range, (id, watch_id));
             self.bytes -= watcher.bytes();
         }
     }
@@ -370,15 +344,21 @@ impl EtcdWatches {
 
     /// Tells every stream that this node is cut off from its cluster. Their connections close next.
     pub(crate) fn report_outage(&self, clients: &mut Clients, effects: &mut Vec<Effect>) {
-        self.streams.keys().for_each(|id| send(clients, *id, Push::NoLeader, Vec::new(), effects));
+        for id in self.streams.keys() {
+            let mut output = Output::default();
+            output.add(*id, Push::NoLeader, WatchResponse::default(), &[]);
+            output.send(id.0, clients, effects);
+        }
     }
 
     /// Ends the watchers that their users may no longer have.
     pub(crate) fn enforce(&mut self, users: &Users, revision: i64) {
         let mut denied = Vec::new();
         for (id, stream) in &self.streams {
-            let watchers =
-                stream.watchers.iter().filter(|(_, it)| !may_watch(users, &stream.user, &it.range));
+            let watchers = stream
+                .watchers
+                .iter()
+                .filter(|(_, it)| !may_watch(users, &stream.user, &it.cursor.range));
             denied.extend(watchers.map(|(watch_id, _)| (*id, *watch_id)));
         }
         for id in denied {
@@ -390,8 +370,9 @@ impl EtcdWatches {
     }
 
     /// Sends what is due, within a budget of work.
-    pub(crate) fn deliver(&mut self, mut delivery: Delivery<'_>, now: Instant, work: u64) {
-        let (store, head) = (delivery.store, delivery.store.etcd_head());
+    pub(crate) fn deliver(&mut self, delivery: Delivery<'_>, now: Instant, work: u64) {
+        let Delivery { store, identity, clients, effects } = delivery;
+        let head = store.etcd_head();
         self.scan(store, &head, store.work().until(work));
         if now >= self.progress_at {
             self.progress_at = now.after(limits::ETCD_PROGRESS_INTERVAL);
@@ -401,29 +382,41 @@ impl EtcdWatches {
                 .for_each(|id| self.make_due(id));
         }
         let (until, mut later) = (store.work().until(work), Vec::new());
+        let (reader, output) =
+            (&mut Reader::new(store, head, until), &mut Output { identity, bytes: Vec::new() });
         while !store.work().is_over(until)
             && let Some(id) = self.due.pop_front()
         {
             let Some(stream) = self.streams.get_mut(&id) else { continue };
             stream.is_due = false;
-            if stream.is_paused || delivery.clients.pushes_in(id.0).is_none() {
+            if stream.is_paused || clients.pushes_in(id.0).is_none() {
                 continue;
             }
             store.work().add(limits::LOOKUP_WORK);
             if !stream.is_mid_revision {
                 self.bytes -= stream.notices.len() * limits::WATCH_BYTES;
-                stream.notices.drain(..).for_each(|it| delivery.send(id, Push::Response, it));
+                stream.notices.drain(..).for_each(|it| output.add_notice(id, it));
             }
             if is_on(Mutation::EtcdProgressOvertakes) {
-                stream.send_progress(id, &mut delivery, head.revision);
+                stream.send_progress(id, output, head.revision);
             }
-            if !stream.behind.is_empty() {
-                self.serve(id, &mut delivery, &head, until);
-            } else if self.is_scan_behind {
+            let is_waiting = stream.behind.is_empty() && self.is_scan_behind;
+            if stream.behind.is_empty() && !is_waiting {
+                stream.send_progress(id, output, head.revision);
+            }
+            for _ in 0..stream.behind.len() {
+                self.serve(id, reader, output);
+                // A watcher's events must follow the notice of its creation.
+                let has_notices = self.streams.get(&id).is_none_or(|it| !it.notices.is_empty());
+                let is_full = output.bytes.len() >= scaled(limits::ETCD_EVENT_BYTES);
+                if has_notices || is_full || store.work().is_over(until) {
+                    break;
+                }
+            }
+            output.send(id.0, clients, effects);
+            if is_waiting {
                 later.push(id);
                 continue;
-            } else {
-                stream.send_progress(id, &mut delivery, head.revision);
             }
             if self.streams.get(&id).is_some_and(Stream::has_output) {
                 self.make_due(id);
@@ -454,22 +447,22 @@ impl EtcdWatches {
     fn wake(&mut self, (id, watch_id): WatcherId, revision: i64) {
         let stream = self.streams.get_mut(&id).expect("the index has only open streams");
         let watcher = stream.watchers.get_mut(&watch_id).expect("and only their watchers");
-        watcher.next = watcher.next.max(Position::start_of(revision));
+        watcher.cursor.next = watcher.cursor.next.max(Position::start_of(revision));
         stream.behind.push_back(watch_id);
         self.make_due(id);
     }
 
     /// Sends the next events of the stream's first watcher that is behind.
-    fn serve(&mut self, id: StreamId, delivery: &mut Delivery<'_>, head: &Head, until: Until) {
-        let stream = self.streams.get_mut(&id).expect("the stream is open");
+    fn serve(&mut self, id: StreamId, reader: &mut Reader<'_>, output: &mut Output) {
+        let (stream, head) = (self.streams.get_mut(&id).expect("the stream is open"), reader.head);
         let watch_id = stream.behind[0];
         let is_readable = |it: &&mut Watcher| {
-            it.next.revision >= it.compacted.max(head.oldest_changes())
-                && (it.next.number > 0 || !stream.is_mid_revision)
+            it.cursor.next.revision >= it.cursor.compacted.max(head.oldest_changes())
+                && (it.cursor.next.number > 0 || !stream.is_mid_revision)
         };
         let Some(watcher) = stream.watchers.get_mut(&watch_id).filter(is_readable) else {
             if stream.is_mid_revision {
-                delivery.send(id, Push::Interrupted, WatchResponse::default());
+                output.add(id, Push::Interrupted, WatchResponse::default(), &[]);
                 return self.close(id);
             }
             let last = WatchResponse {
@@ -478,24 +471,24 @@ impl EtcdWatches {
             };
             return self.cancel((id, watch_id), last);
         };
-        let events = watcher.read(delivery.store, head, until);
-        let (next, asks_for_fragments) = (watcher.next, watcher.request.fragment);
+        let events = reader.read(&mut watcher.cursor);
+        let (next, asks_for_fragments) = (watcher.cursor.next, watcher.request.fragment);
         if !events.is_empty() || stream.is_mid_revision && next.number == 0 {
             (watcher.is_quiet, stream.is_mid_revision) = (false, next.number > 0);
             // Clients resume after the header's revision, so it must not be beyond the events.
             let whole = notice(watch_id, next.revision - i64::from(next.number == 0));
             match stream.is_mid_revision {
                 true if !asks_for_fragments => {
-                    delivery.send(id, Push::Part, WatchResponse { events, ..Default::default() })
+                    output.add(id, Push::Part, WatchResponse::default(), events)
                 }
                 fragment => {
-                    delivery.send(id, Push::Response, WatchResponse { events, fragment, ..whole })
+                    output.add(id, Push::Response, WatchResponse { fragment, ..whole }, events)
                 }
             }
         }
         if next.revision > head.revision {
             stream.behind.pop_front();
-            self.index.insert(&watcher.range, (id, watch_id));
+            self.index.insert(&watcher.cursor.range, (id, watch_id));
         } else if !stream.is_mid_revision {
             stream.behind.rotate_left(1);
         }
@@ -512,16 +505,16 @@ impl Stream {
 
     /// All its watchers must have every event up to `revision`. One that starts after the next revision
     /// gets no progress, because its client would resume too early.
-    fn send_progress(&mut self, id: StreamId, delivery: &mut Delivery<'_>, revision: i64) {
+    fn send_progress(&mut self, id: StreamId, output: &mut Output, revision: i64) {
         let has_started = |it: &Watcher| it.request.start_revision <= revision + 1;
         if std::mem::take(&mut self.wants_progress) && self.watchers.values().all(has_started) {
-            delivery.send(id, Push::Response, notice(NO_WATCHER, revision));
+            output.add_notice(id, notice(NO_WATCHER, revision));
         }
         if std::mem::take(&mut self.wants_periodic_progress) {
             for (watch_id, watcher) in &mut self.watchers {
                 let is_quiet = std::mem::replace(&mut watcher.is_quiet, true);
                 if is_quiet && watcher.request.progress_notify && has_started(watcher) {
-                    delivery.send(id, Push::Response, notice(*watch_id, revision));
+                    output.add_notice(id, notice(*watch_id, revision));
                 }
             }
         }
