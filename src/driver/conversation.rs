@@ -27,7 +27,7 @@ use raftkv_proto::reply::{
 };
 use raftkv_proto::resp::{Decoded, RequestDecoder};
 
-use super::http::{NO_MEMORY, Policy, Session};
+use super::http::{NO_MEMORY, Policy, Session, append};
 
 /// The frames of push messages have sequence number 0, which no request uses.
 const PUSH_TAG: ClientTag = ClientTag { session: SessionId::ZERO, sequence: RequestSeq::ZERO };
@@ -291,8 +291,7 @@ impl Conversation {
         assert!(self.awaited > 0, "the node answers each command once");
         self.awaited -= 1;
         if let Wire::Http(session) = &mut self.wire {
-            let rest = session.answer(&reply, output);
-            return output.extend_from_slice(&rest);
+            return append(session.answer(&reply, output), output);
         }
         let Wire::Framed(framed) = &mut self.wire else {
             reply.encode_and_free(protocol, output);
@@ -304,8 +303,13 @@ impl Conversation {
 
     /// Whether the reply needs [`answer_in_chunks`](Conversation::answer_in_chunks).
     #[inline]
-    pub(crate) fn is_long(reply: &Reply) -> bool {
-        reply.held_bytes() > scaled(limits::COPIED_REPLY_BYTES)
+    pub(crate) fn is_long(&self, reply: &Reply) -> bool {
+        self.makes_long_output(reply.held_bytes())
+    }
+
+    #[inline]
+    fn makes_long_output(&self, bytes: usize) -> bool {
+        bytes + self.http().map_or(0, Session::gathered_bytes) > scaled(limits::COPIED_REPLY_BYTES)
     }
 
     /// Like [`answer`](Conversation::answer), but returns the output, which shares the reply's
@@ -316,7 +320,7 @@ impl Conversation {
         if let Wire::Http(session) = &mut self.wire {
             let mut head = Vec::new();
             let rest = session.answer(&reply, &mut head);
-            return vec![head.into(), rest];
+            return std::iter::once(head.into()).chain(rest).collect();
         }
         let chunks = reply.into_chunks(protocol);
         let Wire::Framed(framed) = &mut self.wire else { return chunks };
@@ -327,7 +331,7 @@ impl Conversation {
     /// Appends complete push messages.
     pub(crate) fn push(&mut self, messages: &[u8], output: &mut Vec<u8>) {
         match &mut self.wire {
-            Wire::Http(session) => session.push(messages, output),
+            Wire::Http(session) => append(session.push(messages, output), output),
             Wire::Framed(_) => {
                 encode_client_reply(PUSH_TAG, output, |out| out.extend_from_slice(messages));
             }
@@ -338,12 +342,14 @@ impl Conversation {
     /// Like [`push`](Conversation::push), but returns the output, which shares the memory of
     /// `messages` except over HTTP. `None` if they are short enough to copy.
     pub(crate) fn push_in_chunks(&mut self, messages: &Bytes) -> Option<Vec<Bytes>> {
+        if !self.makes_long_output(messages.len()) {
+            return None;
+        }
         match &mut self.wire {
-            _ if messages.len() <= scaled(limits::COPIED_REPLY_BYTES) => None,
             Wire::Http(session) => {
                 let mut events = Vec::new();
-                session.push(messages, &mut events);
-                Some(vec![events.into()])
+                let rest = session.push(messages, &mut events);
+                Some(std::iter::once(events.into()).chain(rest).collect())
             }
             Wire::Framed(_) => Some(frame_client_reply(PUSH_TAG, std::slice::from_ref(messages))),
             _ => Some(vec![messages.clone()]),
@@ -737,7 +743,7 @@ mod tests {
                 [(Conversation::default(), PING.to_vec()), (framed(), request(5, PING))]
             {
                 feed(&mut conversation, &input);
-                assert!(Conversation::is_long(&reply));
+                assert!(conversation.is_long(&reply));
                 let chunks = conversation.answer_in_chunks(Protocol::Resp3, reply.clone());
                 assert_eq!(conversation.awaited(), 0);
                 let copies = chunks.iter().filter(|it| !long.as_ptr_range().contains(&it.as_ptr()));
@@ -885,6 +891,52 @@ mod tests {
         assert_ne!(conversation.http().unwrap().incomplete(), before);
         assert_eq!(outcomes(0, &mut conversation, &body[MIB..]), ["[3, 1, 17825792, 3]"]);
         assert_eq!(conversation.reserved_bytes(), 0);
+    }
+
+    #[test]
+    fn long_json_response_of_etcd_is_not_joined() {
+        use raftkv_etcd::messages::{Event, KeyValue, Page, WatchResponse};
+        use raftkv_etcd::{Message as _, Push};
+
+        let kv = KeyValue { key: "k".into(), value: vec![0; MIB / 2].into(), ..Default::default() };
+        let start = |path: &str, body: &str| {
+            let mut conversation = Conversation::over_http();
+            let length = body.len();
+            let request = format!("POST {path} HTTP/1.1\r\nContent-Length: {length}\r\n\r\n{body}");
+            feed(&mut conversation, request.as_bytes());
+            conversation
+        };
+        let check = |chunks: Vec<Bytes>| {
+            assert!(chunks.iter().all(|chunk| chunk.len() < MIB));
+            String::from_utf8(chunks.concat()).unwrap()
+        };
+
+        let mut conversation = start("/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
+        let page = Page { revision: 1, kvs: vec![kv.clone()], count: 1, next: "k".into() };
+        for _ in 0..10 {
+            let reply = Reply::Bulk(page.encode_to_vec().into());
+            conversation.answer(Protocol::Resp2, reply, &mut Vec::new());
+            feed(&mut conversation, b"");
+        }
+        assert!(conversation.is_long(&Reply::Bulk(Bytes::new())));
+        let text = check(conversation.answer_in_chunks(Protocol::Resp2, Reply::Bulk(Bytes::new())));
+        let (head, body) = text.split_once("\r\n\r\n").unwrap();
+        assert!(head.ends_with(&format!("Content-Length: {}", body.len())));
+        assert_eq!(serde_json::from_str::<serde_json::Value>(body).unwrap()["count"], "10");
+
+        let mut conversation = start("/v3/watch", r#"{"create_request":{"key":"aw=="}}"#);
+        let push = |push: Push, events: Vec<Event>| {
+            let message = WatchResponse { events, ..Default::default() }.encode_to_vec().into();
+            let items = vec![Reply::Integer(1), Reply::Integer(push as i64), Reply::Bulk(message)];
+            Bytes::from(Reply::Array(items).into_chunks(Protocol::Resp2).concat())
+        };
+        conversation.answer(Protocol::Resp2, Reply::Bulk(Bytes::new()), &mut Vec::new());
+        let part = push(Push::Part, vec![Event { kv: Some(kv), ..Default::default() }]);
+        (0..10).for_each(|_| conversation.push(&part, &mut Vec::new()));
+        let text = check(conversation.push_in_chunks(&push(Push::Response, vec![])).unwrap());
+        let (size, body) = text.split_once("\r\n\r\n").unwrap().1.split_once("\r\n").unwrap();
+        assert_eq!(usize::from_str_radix(size, 16).unwrap() + 2, body.len());
+        assert_eq!(body.matches(r#""kv""#).count(), 10);
     }
 
     #[test]

@@ -195,7 +195,7 @@ impl Account {
         // the client resend them.
         let is_dropped = self.exceeds_limit(ledger) && reply.held_bytes() > SMALL_REPLY_BYTES;
         let reply = if is_dropped { REPLY_DROPPED } else { reply };
-        if Conversation::is_long(&reply) {
+        if conversation.is_long(&reply) {
             let chunks = conversation.answer_in_chunks(protocol, reply);
             let charge = ledger.large.charge(&chunks);
             self.output.share(chunks, charge);
@@ -216,7 +216,11 @@ impl Account {
     pub fn push(&mut self, ledger: &mut Ledger, conversation: &mut Conversation, bytes: &Bytes) {
         self.pushed_bytes += bytes.len();
         if let Some(chunks) = conversation.push_in_chunks(bytes) {
-            let charge = ledger.large.charge_push(&chunks);
+            // Over HTTP, each client has its own encoding.
+            let charge = match conversation.http() {
+                Some(_) => ledger.large.charge(&chunks),
+                None => ledger.large.charge_push(&chunks),
+            };
             self.output.share(chunks, charge);
         } else {
             conversation.push(bytes, self.output.buffer(&mut ledger.spares));

@@ -336,7 +336,7 @@ impl Io {
     pub(crate) fn send(&self, response: &(impl Message + Json)) {
         self.send_encoded(match self.format() {
             Format::Protobuf => response.encode_to_vec().into(),
-            Format::Json => response.to_json(&[]).to_string().into(),
+            Format::Json => response.to_json().into(),
         });
     }
 
@@ -354,24 +354,24 @@ impl Io {
         self.0.borrow_mut().parts.push(part);
     }
 
-    /// Adds a message that has only items of the list `field` to the next response, so that no turn
+    /// Adds a message that has only items of one list to the next response, so that no turn
     /// has to encode a long list at once. [`Io::send_rest`] must end that response.
-    pub(crate) fn add_items(&self, field: &str, part: &(impl Message + Json)) {
+    pub(crate) fn add_items(&self, part: &(impl Message + Json)) {
         if self.format() == Format::Protobuf {
             return self.add_encoded(part.encode_to_vec().into());
         }
-        let items = part.to_json(&[])[field].to_string();
-        if let Some(items) = items.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
-            let is_first = self.0.borrow().parts.is_empty();
-            let start = if is_first { format!("{{\"{field}\":[") } else { ",".to_owned() };
-            self.add_encoded((start + items).into());
+        // An empty list is omitted.
+        let text = part.to_json();
+        if let Some((name, items)) = text.strip_suffix("]}").and_then(|it| it.split_once('[')) {
+            let start = if self.0.borrow().parts.is_empty() { [name, "["] } else { ["", ","] };
+            self.add_encoded([start[0], start[1], items].concat().into());
         }
     }
 
     /// Ends a response with its other fields, which include its header.
     pub(crate) fn send_rest(&self, rest: &(impl Message + Json)) {
         match self.format() == Format::Json && !self.0.borrow().parts.is_empty() {
-            true => self.send_encoded(format!("],{}", &rest.to_json(&[]).to_string()[1..]).into()),
+            true => self.send_encoded(format!("],{}", &rest.to_json()[1..]).into()),
             false => self.send(rest),
         }
     }

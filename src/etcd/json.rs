@@ -3,6 +3,8 @@
 //! Bytes are base64, 64-bit integers are strings, enumerations are names, and a field with its
 //! default value is omitted. Input may also have numbers for both, and field names in camel case.
 
+use std::fmt::Write as _;
+
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -16,10 +18,23 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// A message or a field. `names` are those of an enumeration's values, and otherwise empty.
 pub(crate) trait Json: Sized {
-    fn to_json(&self, names: &[&str]) -> Value;
+    fn write_json(&self, names: &[&str], out: &mut String);
+
+    fn to_json(&self) -> String {
+        let mut out = String::new();
+        self.write_json(&[], &mut out);
+        out
+    }
 
     /// The error says what was expected.
     fn from_json(value: &Value, names: &[&str]) -> Result<Self, String>;
+}
+
+/// Separates the next item of an array, or field of an object, from the one before it.
+pub(crate) fn separate(out: &mut String) {
+    if !out.ends_with(['[', '{']) {
+        out.push(',');
+    }
 }
 
 /// Whether `given` names the field, in snake case or in camel case.
@@ -33,8 +48,8 @@ pub(crate) fn is_field(given: &str, field: &str) -> bool {
 macro_rules! integers {
     ($($type:ty),*) => {$(
         impl Json for $type {
-            fn to_json(&self, _: &[&str]) -> Value {
-                self.to_string().into()
+            fn write_json(&self, _: &[&str], out: &mut String) {
+                write!(out, "\"{self}\"").expect("a String accepts all writes");
             }
 
             fn from_json(value: &Value, _: &[&str]) -> Result<$type, String> {
@@ -49,8 +64,11 @@ integers!(i64, u64);
 
 /// Only enumerations have this type.
 impl Json for i32 {
-    fn to_json(&self, names: &[&str]) -> Value {
-        names.get(*self as usize).map_or((*self).into(), |name| (*name).into())
+    fn write_json(&self, names: &[&str], out: &mut String) {
+        match names.get(*self as usize) {
+            Some(name) => out.extend(["\"", name, "\""]),
+            None => out.push_str(&self.to_string()),
+        }
     }
 
     fn from_json(value: &Value, names: &[&str]) -> Result<i32, String> {
@@ -61,8 +79,8 @@ impl Json for i32 {
 }
 
 impl Json for bool {
-    fn to_json(&self, _: &[&str]) -> Value {
-        (*self).into()
+    fn write_json(&self, _: &[&str], out: &mut String) {
+        out.push_str(if *self { "true" } else { "false" });
     }
 
     fn from_json(value: &Value, _: &[&str]) -> Result<bool, String> {
@@ -71,8 +89,8 @@ impl Json for bool {
 }
 
 impl Json for String {
-    fn to_json(&self, _: &[&str]) -> Value {
-        self.as_str().into()
+    fn write_json(&self, _: &[&str], out: &mut String) {
+        out.push_str(&Value::from(self.as_str()).to_string());
     }
 
     fn from_json(value: &Value, _: &[&str]) -> Result<String, String> {
@@ -81,8 +99,10 @@ impl Json for String {
 }
 
 impl Json for Bytes {
-    fn to_json(&self, _: &[&str]) -> Value {
-        BASE64.encode(self).into()
+    fn write_json(&self, _: &[&str], out: &mut String) {
+        out.push('"');
+        BASE64.encode_string(self, out);
+        out.push('"');
     }
 
     fn from_json(value: &Value, _: &[&str]) -> Result<Bytes, String> {
@@ -93,8 +113,11 @@ impl Json for Bytes {
 }
 
 impl<T: Json> Json for Option<T> {
-    fn to_json(&self, names: &[&str]) -> Value {
-        self.as_ref().map_or(Value::Null, |inner| inner.to_json(names))
+    fn write_json(&self, names: &[&str], out: &mut String) {
+        match self {
+            Some(inner) => inner.write_json(names, out),
+            None => out.push_str("null"),
+        }
     }
 
     fn from_json(value: &Value, names: &[&str]) -> Result<Option<T>, String> {
@@ -103,8 +126,8 @@ impl<T: Json> Json for Option<T> {
 }
 
 impl<T: Json> Json for Box<T> {
-    fn to_json(&self, names: &[&str]) -> Value {
-        T::to_json(self, names)
+    fn write_json(&self, names: &[&str], out: &mut String) {
+        T::write_json(self, names, out);
     }
 
     fn from_json(value: &Value, names: &[&str]) -> Result<Box<T>, String> {
@@ -113,8 +136,13 @@ impl<T: Json> Json for Box<T> {
 }
 
 impl<T: Json> Json for Vec<T> {
-    fn to_json(&self, names: &[&str]) -> Value {
-        self.iter().map(|item| item.to_json(names)).collect()
+    fn write_json(&self, names: &[&str], out: &mut String) {
+        out.push('[');
+        for item in self {
+            separate(out);
+            item.write_json(names, out);
+        }
+        out.push(']');
     }
 
     fn from_json(value: &Value, names: &[&str]) -> Result<Vec<T>, String> {

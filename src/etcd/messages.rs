@@ -5,9 +5,9 @@
 //! in the log, so a new field needs a new command set.
 
 use bytes::Bytes;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use crate::json::{Json, is_field};
+use crate::json::{Json, is_field, separate};
 
 /// Defines a module for each enumeration, with a constant for each value.
 macro_rules! enumerations {
@@ -50,13 +50,14 @@ macro_rules! messages {
 
         #[allow(unused_mut, unused_variables, reason = "a message may have no fields")]
         impl Json for $name {
-            fn to_json(&self, _: &[&str]) -> Value {
-                let mut fields = Map::new();
+            fn write_json(&self, _: &[&str], out: &mut String) {
+                out.push('{');
                 $(if self.$field != <$type>::default() {
-                    let value = self.$field.to_json(first!($($values::NAMES,)? &[]));
-                    fields.insert(first!($($json,)? stringify!($field)).to_owned(), value);
+                    separate(out);
+                    out.push_str(concat!('"', first!($($json,)? stringify!($field)), "\":"));
+                    self.$field.write_json(first!($($values::NAMES,)? &[]), out);
                 })*
-                fields.into()
+                out.push('}');
             }
 
             fn from_json(value: &Value, _: &[&str]) -> Result<$name, String> {

@@ -21,7 +21,6 @@ mod response;
 mod routes;
 mod watch;
 
-use bytes::Bytes;
 use conditions::Conditions;
 use etcd::{Connection, Ending, Gateway};
 pub use guard::Policy;
@@ -30,7 +29,8 @@ use raftkv_base::types::Term;
 use raftkv_proto::http::{BODY_BYTES, Decoder, Invalid, Request};
 use raftkv_proto::reply::{OVER_LARGE_MEMORY, Reply};
 use render::Shape;
-use response::{Framing, Response};
+pub(super) use response::append;
+use response::{Body, Framing, Response};
 use routes::HttpCommand;
 
 use super::conversation::{Flow, Inbox};
@@ -92,6 +92,11 @@ impl Session {
             }
     }
 
+    /// The size of the parts of a response that the next reply or push may complete.
+    pub(crate) fn gathered_bytes(&self) -> usize {
+        if let State::Gateway(gateway) = &self.state { gateway.held_bytes() } else { 0 }
+    }
+
     /// The declared length of the body that is arriving or that a two-step write keeps, or 0 if
     /// every node accepts such a body.
     pub(crate) fn large_bytes(&self) -> usize {
@@ -120,8 +125,7 @@ impl Session {
         match &mut self.state {
             State::Gateway(gateway) => {
                 gateway.cancel();
-                let body = self.advance_gateway(out);
-                out.extend_from_slice(&body);
+                append(self.advance_gateway(out), out);
             }
             _ => self.close(out),
         }
@@ -143,10 +147,11 @@ impl Session {
     }
 
     /// Continues a call of the JSON gateway. Like [`Session::answer`], it returns a body that must follow.
-    fn advance_gateway(&mut self, out: &mut Vec<u8>) -> Bytes {
-        let State::Gateway(gateway) = &mut self.state else { return Bytes::new() };
+    fn advance_gateway(&mut self, out: &mut Vec<u8>) -> Body {
+        let State::Gateway(gateway) = &mut self.state else { return Body::new() };
         self.has_input = self.decoder.held_bytes() > 0;
-        match gateway.advance(self.framing, out) {
+        let mut body = Body::new();
+        match gateway.advance(self.framing, &mut body) {
             Some(Ending::Response(response)) => return self.begin_response(response, out),
             Some(Ending::Streamed) if self.framing.keeps_alive && !self.framing.is_http_10 => {
                 self.state = State::Reading
@@ -154,7 +159,7 @@ impl Session {
             Some(Ending::Streamed) => self.state = State::Closed,
             None => {}
         }
-        Bytes::new()
+        body
     }
 
     /// Whether the request in flight may be waiting for a lock.
@@ -259,8 +264,7 @@ impl Session {
             None => self.execute(request, None, inbox, out),
             Some(Ok(gateway)) => {
                 self.state = State::Gateway(gateway);
-                let body = self.advance_gateway(out);
-                out.extend_from_slice(&body);
+                append(self.advance_gateway(out), out);
             }
             Some(Err(response)) => {
                 self.has_input = self.decoder.held_bytes() > 0;
@@ -307,7 +311,7 @@ impl Session {
 
     /// Writes the response for the reply to this connection's command. A body that may be long is
     /// returned instead, and must follow.
-    pub(crate) fn answer(&mut self, reply: &Reply, out: &mut Vec<u8>) -> Bytes {
+    pub(crate) fn answer(&mut self, reply: &Reply, out: &mut Vec<u8>) -> Body {
         match (std::mem::take(&mut self.state), reply) {
             (State::Grpc(mut connection), _) => {
                 connection.answer(reply, out);
@@ -355,7 +359,7 @@ impl Session {
             },
             (state, _) => self.state = state,
         }
-        Bytes::new()
+        Body::new()
     }
 
     fn restart_write(&mut self, out: &mut Vec<u8>) {
@@ -368,8 +372,8 @@ impl Session {
         }
     }
 
-    /// Forwards a watch's messages as events.
-    pub(crate) fn push(&mut self, messages: &[u8], out: &mut Vec<u8>) {
+    /// Forwards a watch's messages as events. Like [`Session::answer`], it returns a body that must follow.
+    pub(crate) fn push(&mut self, messages: &[u8], out: &mut Vec<u8>) -> Body {
         match &mut self.state {
             State::Streaming if !watch::forward(self.framing, messages, out) => {
                 self.state = State::Closed
@@ -377,11 +381,11 @@ impl Session {
             State::Grpc(connection) => connection.push(messages, out),
             State::Gateway(gateway) => {
                 gateway.push(messages);
-                let body = self.advance_gateway(out);
-                out.extend_from_slice(&body);
+                return self.advance_gateway(out);
             }
             _ => {}
         }
+        Body::new()
     }
 
     /// Ends the connection with an error.
@@ -396,12 +400,11 @@ impl Session {
     }
 
     fn respond(&mut self, response: Response, out: &mut Vec<u8>) {
-        let body = self.begin_response(response, out);
-        out.extend_from_slice(&body);
+        append(self.begin_response(response, out), out);
     }
 
     /// Writes the head of a response and returns its body.
-    fn begin_response(&mut self, response: Response, out: &mut Vec<u8>) -> Bytes {
+    fn begin_response(&mut self, response: Response, out: &mut Vec<u8>) -> Body {
         let conditions = std::mem::take(&mut self.read_conditions);
         let replacement = conditions.check_read(response.etag).filter(|_| response.status == 200);
         self.two_step_write = None;

@@ -14,6 +14,14 @@ pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 /// The start of the year 10000 in Unix seconds. An HTTP date has a four-digit year.
 const END_OF_DATES_S: u64 = 253_402_300_800;
 
+/// Output in chunks, which are not joined because they may be long.
+pub(crate) type Body = Vec<Bytes>;
+
+/// Copies a body that is known to be short.
+pub(crate) fn append(body: Body, out: &mut Vec<u8>) {
+    body.iter().for_each(|chunk| out.extend_from_slice(chunk));
+}
+
 /// How a request wants its response delivered.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Framing {
@@ -33,6 +41,11 @@ impl Framing {
     pub(crate) fn closing(self) -> Framing {
         Framing { keeps_alive: false, ..self }
     }
+
+    /// What precedes and what follows a chunk of this length in a streamed response.
+    pub(crate) fn around_chunk(self, length: usize) -> (String, &'static str) {
+        if self.is_http_10 { Default::default() } else { (format!("{length:x}\r\n"), "\r\n") }
+    }
 }
 
 #[derive(Debug)]
@@ -41,12 +54,16 @@ pub(super) struct Response {
     pub(crate) etag: Option<u64>,
     content_type: &'static str,
     header: Option<(&'static str, &'static str)>,
-    body: Bytes,
+    body: Body,
 }
 
 impl Response {
     pub(crate) fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Response {
-        Response { status: 200, etag: None, content_type, header: None, body: body.into() }
+        Response::in_chunks(content_type, vec![body.into()])
+    }
+
+    pub(crate) fn in_chunks(content_type: &'static str, body: Body) -> Response {
+        Response { status: 200, etag: None, content_type, header: None, body }
     }
 
     pub(crate) fn not_modified(etag: Option<u64>) -> Response {
@@ -67,7 +84,8 @@ impl Response {
 
     /// Gives an [`error`](Response::error) another body, which `body_of` makes from its message.
     pub(crate) fn reshaped(self, body_of: impl FnOnce(&str) -> serde_json::Value) -> Response {
-        let own: serde_json::Value = serde_json::from_slice(&self.body).unwrap_or_default();
+        let own: serde_json::Value =
+            serde_json::from_slice(&self.body.concat()).unwrap_or_default();
         let body = body_of(own["error"]["message"].as_str().unwrap_or_default());
         Response { body: Response::json(&body).body, ..self }
     }
@@ -130,7 +148,7 @@ impl Response {
     }
 
     /// Writes the head, and returns the body that must follow it.
-    pub(crate) fn write_head(self, framing: Framing, out: &mut Vec<u8>) -> Bytes {
+    pub(crate) fn write_head(self, framing: Framing, out: &mut Vec<u8>) -> Body {
         write_common_head(self.status, out);
         if let Some(revision) = self.etag {
             out.extend_from_slice(b"ETag: \"");
@@ -149,12 +167,12 @@ impl Response {
         };
         if self.status == 304 {
             put(&[connection, "\r\n"]);
-            return Bytes::new();
+            return Body::new();
         }
         put(&[connection, "Content-Type: ", self.content_type, "\r\nContent-Length: "]);
-        push_integer(out, self.body.len() as i64);
+        push_integer(out, self.body.iter().map(Bytes::len).sum::<usize>() as i64);
         out.extend_from_slice(b"\r\n\r\n");
-        if framing.is_head { Bytes::new() } else { self.body }
+        if framing.is_head { Body::new() } else { self.body }
     }
 }
 

@@ -60,10 +60,9 @@ pub(super) fn forward(framing: Framing, mut messages: &[u8], out: &mut Vec<u8>) 
     true
 }
 
-pub(super) fn chunk(framing: Framing, mut bytes: Vec<u8>, out: &mut Vec<u8>) {
-    if !framing.is_http_10 {
-        out.extend_from_slice(format!("{:x}\r\n", bytes.len()).as_bytes());
-    }
+fn chunk(framing: Framing, mut bytes: Vec<u8>, out: &mut Vec<u8>) {
+    let (start, end) = framing.around_chunk(bytes.len());
+    out.extend_from_slice(start.as_bytes());
     if bytes.len() > out.len().max(scaled(limits::COPIED_REPLY_BYTES)) {
         // Moving a long event within its buffer is several times faster than filling new pages.
         bytes.extend_from_slice(out);
@@ -72,7 +71,5 @@ pub(super) fn chunk(framing: Framing, mut bytes: Vec<u8>, out: &mut Vec<u8>) {
     } else {
         out.extend_from_slice(&bytes);
     }
-    if !framing.is_http_10 {
-        out.extend_from_slice(b"\r\n");
-    }
+    out.extend_from_slice(end.as_bytes());
 }

@@ -147,7 +147,7 @@ async fn read_at_once(io: &Io, request: &RangeRequest) -> Result<RangeResponse, 
 
 pub(super) async fn range(io: &Io) -> Result<(), Status> {
     let request = io.request().await?;
-    let add = &mut |kvs| io.add_items("kvs", &RangeResponse { kvs, ..RangeResponse::default() });
+    let add = &mut |kvs| io.add_items(&RangeResponse { kvs, ..RangeResponse::default() });
     match read(io, &request, add).await {
         outcome if is_overtaken(&request, &outcome) => io.send(&read_at_once(io, &request).await?),
         outcome => io.send_rest(&outcome?),

@@ -26,7 +26,7 @@ pub(super) async fn time_to_live(io: &Io) -> Result<(), Status> {
         if page.ttl < 0 {
             io.discard_parts();
         }
-        io.add_items("keys", &LeaseResponse { keys: take(&mut page.keys), ..Default::default() });
+        io.add_items(&LeaseResponse { keys: take(&mut page.keys), ..Default::default() });
         if page.next.is_empty() {
             io.identify(&mut page.header);
             io.send_rest(&page);
@@ -43,7 +43,7 @@ pub(super) async fn list(io: &Io) -> Result<(), Status> {
     loop {
         let LeaseLeasesResponse { mut header, leases, next } =
             io.run(Command::new("LEASES", &query)).await?;
-        io.add_items("leases", &LeaseLeasesResponse { leases, ..Default::default() });
+        io.add_items(&LeaseLeasesResponse { leases, ..Default::default() });
         if next.is_empty() {
             io.identify(&mut header);
             io.send_rest(&HeaderResponse { header });

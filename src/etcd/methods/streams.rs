@@ -16,7 +16,7 @@ pub(super) async fn watch(io: &Io) -> Result<(), Status> {
             (Input::Push(push, bytes), Format::Json) => {
                 let mut response = WatchResponse::decode(bytes).expect("the node has encoded it");
                 let events = std::mem::take(&mut response.events);
-                io.add_items("events", &WatchResponse { events, ..WatchResponse::default() });
+                io.add_items(&WatchResponse { events, ..WatchResponse::default() });
                 if push == Push::Response {
                     io.send_rest(&response);
                 }

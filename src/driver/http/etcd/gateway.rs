@@ -10,8 +10,8 @@ use raftkv_proto::reply::Reply;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::super::response::{Framing, JSON, Response, status_line, write_common_head};
-use super::super::{guard, routes, watch};
+use super::super::response::{Body, Framing, JSON, Response, status_line, write_common_head};
+use super::super::{guard, routes};
 use super::{context_of, decode_pushes, identity, outcome_of, submit};
 use crate::conversation::Inbox;
 
@@ -155,25 +155,21 @@ impl Gateway {
         self.call.cancel();
     }
 
-    /// Continues the call, and writes the responses of a stream.
-    pub(in crate::http) fn advance(
-        &mut self,
-        framing: Framing,
-        out: &mut Vec<u8>,
-    ) -> Option<Ending> {
+    /// Continues the call, and adds the output of a stream to `out`.
+    pub(in crate::http) fn advance(&mut self, framing: Framing, out: &mut Body) -> Option<Ending> {
         self.command = self.call.advance(&self.identity).or(self.command.take());
         while self.is_streaming
             && let Some(mut chunks) = self.call.take_response()
         {
             chunks.insert(0, Bytes::from_static(b"{\"result\":"));
             chunks.push(Bytes::from_static(b"}\n"));
-            self.write(framing, chunks.concat(), out);
+            self.write(framing, chunks, out);
         }
         Some(match self.call.outcome()?.clone() {
             Err(status) if !self.has_sent_head => Ending::Response(failure(&status)),
-            Ok(()) if !self.is_streaming => Ending::Response(Response::ok(
+            Ok(()) if !self.is_streaming => Ending::Response(Response::in_chunks(
                 JSON,
-                self.call.take_response().unwrap_or_default().concat(),
+                self.call.take_response().unwrap_or_default(),
             )),
             outcome => {
                 if let Err(Status { code, message }) = outcome {
@@ -183,7 +179,7 @@ impl Gateway {
                         "grpc_code": number, "code": number, "message": message,
                         "http_code": http_code, "http_status": reason,
                     });
-                    self.write(framing, format!("{}\n", json!({"error": error})).into_bytes(), out);
+                    self.write(framing, vec![format!("{}\n", json!({"error": error})).into()], out);
                 }
                 self.write(framing, Vec::new(), out);
                 Ending::Streamed
@@ -191,19 +187,24 @@ impl Gateway {
         })
     }
 
-    fn write(&mut self, framing: Framing, chunk: Vec<u8>, out: &mut Vec<u8>) {
+    fn write(&mut self, framing: Framing, message: Body, out: &mut Body) {
+        let mut head = Vec::new();
         if !std::mem::replace(&mut self.has_sent_head, true) {
-            write_common_head(200, out);
+            write_common_head(200, &mut head);
             let coding = if framing.is_http_10 { "" } else { "Transfer-Encoding: chunked\r\n" };
             let connection = if framing.keeps_alive && !framing.is_http_10 {
                 ""
             } else {
                 "Connection: close\r\n"
             };
-            out.extend_from_slice(
+            head.extend_from_slice(
                 format!("Content-Type: {JSON}\r\n{coding}{connection}\r\n").as_bytes(),
             );
         }
-        watch::chunk(framing, chunk, out);
+        let (start, end) = framing.around_chunk(message.iter().map(Bytes::len).sum());
+        head.extend_from_slice(start.as_bytes());
+        out.push(head.into());
+        out.extend(message);
+        out.push(Bytes::from_static(end.as_bytes()));
     }
 }
